@@ -102,6 +102,13 @@ class UsedCacheMounts(msgspec.Struct, frozen=True):
     cleared: set[str] = set()
 
 
+class ContextChanges(msgspec.Struct, frozen=True):
+    """The files of a context that differ from its earlier transfer, which had the tree `since`."""
+
+    files: ChangedFiles
+    since: Tree
+
+
 class Misses(msgspec.Struct, frozen=True):
     """What a build knows about why its steps were not cached, by vertex.
 
@@ -110,7 +117,7 @@ class Misses(msgspec.Struct, frozen=True):
         explained: The executed steps whose output gives the reason, and the executed steps on top of them.
     """
 
-    changed_files: dict[Digest, ChangedFiles] = {}
+    changed_files: dict[Digest, ContextChanges] = {}
     explained: set[Digest] = set()
 
 

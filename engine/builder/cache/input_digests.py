@@ -100,6 +100,12 @@ class InputDigests:
         )
         return file_digests[name]
 
+    def remembered(self, tree: Tree, reading: Reading) -> str | None:
+        """Return the digest of what a step has read of a context, if it is still known. The tree need not exist."""
+        digests = [self._digests.get((tree, selection)) for selection in reading.selections or (EVERYTHING,)]
+        known = [digest for digest in digests if digest is not None]
+        return " ".join(known) if len(known) == len(digests) else None
+
     async def check_pattern(self, build: Build, result: Result, edge: Input, selection: Selection) -> None:
         """Check a wildcard that is no part of a key as `digest` checks the others. Raises DriverError."""
         if _is_pattern(selection):

@@ -11,15 +11,16 @@ from weakref import WeakKeyDictionary
 from engine.aggregates.builder.build import Step
 from engine.aggregates.values.ids import Digest
 from engine.builder.build import Build
+from engine.builder.cache.input_digests import InputDigests
 from engine.builder.cache.step_cache import has_runs
-from engine.builder.documents.cache_format import Outline, instruction_digest, outline_of
+from engine.builder.documents.cache_format import Outline, instruction_digest, outline_of, short_digest
 from engine.builder.documents.redaction import has_argument_value, shortened
 from engine.builder.progress import VertexProgress
 from engine.eventlog.store import StateStore
 from engine.formats.llb.graph import Graph, Vertex
-from engine.formats.llb.keys import COMMAND
+from engine.formats.llb.keys import COMMAND, Reading, recipe
 from engine.formats.llb.operations import Source
-from engine.formats.llb.step_changes import changed_below, changed_settings, listed
+from engine.formats.llb.step_changes import changed_below, changed_settings, differing_settings, listed
 
 CANDIDATES_MAX = 64
 """How many of the latest results of one instruction are compared."""
@@ -45,9 +46,10 @@ class _Results:
             same_command = _outlines(self._by_command[step.settings[COMMAND]])
             candidates += (other for other in same_command if other.inputs == step.inputs)
 
-        def distance(other: Outline) -> tuple[bool, int]:
+        def distance(other: Outline) -> tuple[bool, int, int]:
             pairs = zip((other.operation, *other.inputs), (step.operation, *step.inputs), strict=False)
-            return other.inputs[:1] != step.inputs[:1], sum(before != now for before, now in pairs)
+            settings = differing_settings(other.settings, step.settings)
+            return other.inputs[:1] != step.inputs[:1], sum(before != now for before, now in pairs), len(settings)
 
         return min(candidates, key=distance, default=None)
 
@@ -55,8 +57,9 @@ class _Results:
 class CacheMisses:
     """Explains why steps have to run."""
 
-    def __init__(self, store: StateStore) -> None:
+    def __init__(self, store: StateStore, input_digests: InputDigests) -> None:
         self._store = store
+        self._input_digests = input_digests
         self._results = WeakKeyDictionary[Build, _Results]()
         """What the caches had when each build first missed them."""
 
@@ -77,9 +80,12 @@ class CacheMisses:
     def _reason(self, build: Build, graph: Graph, vertex: Vertex, step: Step) -> str:
         if step.ignores_cache:
             return "--no-cache was given"
-        if any(key == step.key for key, _ in build.imports.withdrawals):
+        imported = [entry.step for entry in build.imported_results(vertex.digest, step.key)]
+        if withdrawn := [result for result in imported if (step.key, result.run) in build.imports.withdrawals]:
+            if any(result.has_all_outputs(vertex) for result in withdrawn):
+                return "the imported cache lists its files, but they are unavailable or unusable"
             return "the imported cache lacks its files; one that is exported with mode=max has those of all stages"
-        if self._store.views.steps.of_key(step.key) or build.imported_results(vertex.digest, step.key):
+        if self._store.views.steps.of_key(step.key) or imported:
             return "a build with --no-cache has outdated its result" if step.not_before else "its result is unusable"
         outline = outline_of(step)
         before = self._results_for(build).most_similar(outline)
@@ -92,7 +98,7 @@ class CacheMisses:
         if len(before.inputs) != len(outline.inputs) or before.inputs[network] != outline.inputs[network]:
             reasons.append("its network, or the stages that it reads, have changed")
         else:
-            reasons += _changed_inputs(build, graph, vertex, step, before)
+            reasons += _changed_inputs(build, graph, vertex, step, before, self._input_digests)
         return "; ".join(dict.fromkeys(reasons)) or "its result has been removed from the cache"
 
     def _results_for(self, build: Build) -> _Results:
@@ -116,9 +122,11 @@ def _outlines(results: list[Step | Outline]) -> list[Outline]:
     return [outline_of(result) if isinstance(result, Step) else result for result in latest]
 
 
-def _changed_inputs(build: Build, graph: Graph, vertex: Vertex, step: Step, before: Outline) -> Iterator[str]:
+def _changed_inputs(
+    build: Build, graph: Graph, vertex: Vertex, step: Step, before: Outline, input_digests: InputDigests
+) -> Iterator[str]:
     digests = zip(before.inputs, outline_of(step).inputs, strict=True)
-    for edge, paths, (was, now) in zip(vertex.inputs, step.files, digests, strict=False):
+    for edge, reading, (was, now) in zip(vertex.inputs, recipe(vertex).readings, digests, strict=False):
         if was == now:
             continue
         below = graph.vertices[Digest(edge.digest)]
@@ -126,10 +134,10 @@ def _changed_inputs(build: Build, graph: Graph, vertex: Vertex, step: Step, befo
         if scheme in ("git", "http", "https"):
             yield f"the files of its {'repository' if scheme == 'git' else 'URL'} have changed"
         elif scheme == "local":
-            yield _changed_files(build, below.digest, paths)
+            yield _changed_files(build, below.digest, reading, was, input_digests) or _changed_paths(build, reading)
         elif not scheme and graph.name(below.digest).startswith(_INTERNAL):
             yield "its heredoc or one of its options has changed"
-        elif paths:
+        elif reading.selections:
             yield f"the files that it reads from {'an image' if scheme else 'another stage'} have changed"
         elif scheme:
             yield "the cache has it only on another base image"
@@ -137,13 +145,32 @@ def _changed_inputs(build: Build, graph: Graph, vertex: Vertex, step: Step, befo
             yield "the cache has it only after other steps"
 
 
-def _changed_files(build: Build, context: Digest, paths: str) -> str:
-    """Name the files that differ from the last transfer of a context. Without one, name the paths that a step reads."""
-    changed = [build.misses.changed_files[context]] if context in build.misses.changed_files else []
-    names = changed_below(paths.split(" "), changed)
-    if names and not any(has_argument_value(name, build.options) for name in names):
-        text = listed(names, changed)
-        return f"{text} {'has' if text == names[0] else 'have'} changed"
-    if paths == "/" or has_argument_value(paths, build.options):
+def _changed_files(build: Build, context: Digest, reading: Reading, was: str, input_digests: InputDigests) -> str:
+    """Name files that differ from those which a cached result has read; "" if none is known to.
+
+    Only the changes since the last transfer of the context are known. They count if that transfer had the same files
+    as the result, whose entry in `Outline.inputs` is `was`.
+    """
+    changes = build.misses.changed_files.get(context)
+    if changes is None:
+        return ""
+    last_digest = input_digests.remembered(changes.since, reading)
+    if last_digest is None or short_digest(last_digest) != was:
+        return ""
+    # With `--exclude` or `--parents`, a step reads only some of the files below a path.
+    paths = [selection.path for selection in reading.selections if not (selection.include or selection.exclude)]
+    names = changed_below(paths if reading.selections else ["/"], [changes.files])
+    if not names or any(has_argument_value(name, build.options) for name in names):
+        return ""
+    text = listed(names, [changes.files])
+    return f"{text} {'has' if text == names[0] else 'have'} changed"
+
+
+def _changed_paths(build: Build, reading: Reading) -> str:
+    """Name the paths that a step reads of a context. A cached result has one digest for all of them."""
+    paths = list(dict.fromkeys(selection.path.lstrip("/") or "." for selection in reading.selections))
+    if paths in ([], ["."]) or any(
+        has_argument_value(selection.path, build.options) for selection in reading.selections
+    ):
         return "files of the context have changed"
-    return f"files of the context have changed: {', '.join(path.lstrip('/') or '.' for path in paths.split(' '))}"
+    return f"files of the context have changed: {'at least one of ' if len(paths) > 1 else ''}{', '.join(paths)}"

@@ -63,7 +63,7 @@ class StepCache:
     def __init__(self, store: StateStore, trees: BuildTrees) -> None:
         self._store = store
         self._trees = trees
-        self._input_digests = InputDigests(trees, store)
+        self.input_digests = InputDigests(trees, store)
         self._lookaheads = KeyedLocks()
 
     async def describe(self, build: Build, graph: Graph, vertex: Vertex, inputs: Sequence[Result]) -> SolvedStep:
@@ -80,11 +80,11 @@ class StepCache:
         folders = _new_cache_folders(graph, vertex)
         inputs = [replace(result, run="") if index in folders else result for index, result in enumerate(inputs)]
         input_digests = [
-            await self._input_digests.digest(build, reading, result, edge, file_digests)
+            await self.input_digests.digest(build, reading, result, edge, file_digests)
             for reading, result, edge in zip(step_recipe.readings, inputs, vertex.inputs, strict=True)
         ]
         for index, selection in copies_from_whole_inputs(vertex):
-            await self._input_digests.check_pattern(build, inputs[index], vertex.inputs[index], selection)
+            await self.input_digests.check_pattern(build, inputs[index], vertex.inputs[index], selection)
         plain_digests = [
             identity(result.plain_key, edge.index) if result.plain_key and not reading.selections else digest
             for reading, result, edge, digest in zip(

@@ -73,18 +73,19 @@ class Outline(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
 def outline_of(step: Step) -> Outline:
     return Outline(
         instruction=instruction_digest(step.name),
-        operation=_short(step.operation),
-        inputs=tuple(map(_short, step.inputs[:_OUTLINE_ENTRIES_MAX])),
+        operation=short_digest(step.operation),
+        inputs=tuple(map(short_digest, step.inputs[:_OUTLINE_ENTRIES_MAX])),
         settings=step.settings,
     )
 
 
 def instruction_digest(name: str) -> str:
     """Return `Outline.instruction` for the name of a step."""
-    return _short(instruction_of(name))
+    return short_digest(instruction_of(name))
 
 
-def _short(text: str) -> str:
+def short_digest(text: str) -> str:
+    """Return a text, or a digest, in the form that an `Outline` has."""
     return digest_of(text.encode(errors="replace"))[-12:]
 
 
@@ -115,6 +116,10 @@ class CachedStep(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     @property
     def diff_ids(self) -> tuple[DiffID, ...]:
         return tuple(diff_id for output in self.outputs.values() for diff_id in output.layers)
+
+    def has_all_outputs(self, vertex: Vertex) -> bool:
+        """Whether the cache lists the files of each output of the step."""
+        return bool(self.outputs) and self.outputs.keys() == set(range(len(bases(vertex))))
 
 
 class RootFilesystem(msgspec.Struct, frozen=True):

@@ -19,7 +19,7 @@ from engine.aggregates.builder.build import ChangedFiles
 from engine.aggregates.values import bounded_json
 from engine.aggregates.values.ids import Digest
 from engine.aggregates.values.image.reference import DEFAULT_DOMAIN, Reference
-from engine.builder.build import Build
+from engine.builder.build import Build, ContextChanges
 from engine.builder.progress import VertexTransfer
 from engine.builder.results import Result
 from engine.builder.session.source_cache import CachedSource, SourceCache
@@ -326,10 +326,11 @@ class Sessions:
                 snapshot, previous, peer, show, preload, previous_is_current=is_current
             )
             changed = last.changed if last and last.session == session.id else None
-            if received.changed:
-                changed = ChangedFiles(folder=_short_hash(key), count=received.changed, names=received.names)
+            if previous and received.changed:
+                files = ChangedFiles(folder=_short_hash(key), count=received.changed, names=received.names)
+                changed = ContextChanges(files, since=(previous,))
             if changed is not None:
-                build.changed.append(changed)
+                build.changed.append(changed.files)
                 build.misses.changed_files[vertex.digest] = changed
             if not received.is_new:
                 assert previous is not None, "only what was there can be unchanged"

@@ -9,8 +9,7 @@ from collections.abc import Iterable
 
 import msgspec
 
-from engine.aggregates.builder.build import ChangedFiles
-from engine.builder.build import Build
+from engine.builder.build import Build, ContextChanges
 from engine.drivers.interfaces.build_trees import BuildTrees, SnapshotID
 from engine.lib.clock import Clock
 
@@ -28,7 +27,7 @@ class CachedSource(msgspec.Struct, frozen=True, kw_only=True):
     snapshot: SnapshotID
     session: str = ""
     sent_at: int = 0
-    changed: ChangedFiles | None = None
+    changed: ContextChanges | None = None
     etag: str = ""
     digest: str = ""
     changed_at: int = 0

@@ -182,7 +182,7 @@ class Solver:
         self._nursery = nursery
         self._running: dict[_RunningName, _RunningStep] = {}
         self._cache = StepCache(store, trees)
-        self._misses = CacheMisses(store)
+        self._misses = CacheMisses(store, self._cache.input_digests)
         self.writing: set[str] = set()
         """Snapshots that steps are writing."""
 
@@ -445,7 +445,7 @@ class Solver:
         pending.check_not_withdrawn()
         build.cache_hits.pop(pending.vertex.digest, None)  # the running step records it
         for imported in solved.imported:
-            if below and imported.step.outputs.keys() == set(range(len(below))):
+            if imported.step.has_all_outputs(pending.vertex):
                 with suppress(DriverError):
                     restored = await self._restore(pending, solved.step, imported, range(len(below)))
                     return _record_result(pending, solved, restored)

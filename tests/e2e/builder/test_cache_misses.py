@@ -1,5 +1,6 @@
 """The output of a build says why the first step of each chain was not cached."""
 
+import os
 import re
 from pathlib import Path
 
@@ -89,3 +90,67 @@ def test_a_new_base_image_and_a_changed_heredoc_are_named(engine: Engine, projec
     assert changed == {"COPY <<EOF": "its heredoc or one of its options has changed"}
     changed = reasons(engine, write(project, {"Dockerfile": dockerfile.format("other-base", "two")}))
     assert changed == {"COPY <<EOF": "the cache has it only on another base image"}
+
+
+def test_a_new_runner_does_not_blame_each_path_of_a_step(engine: Engine, project: Path, tmp_path: Path) -> None:
+    write(project, {"Dockerfile": "FROM scratch\nCOPY src/app.py src/1.py /\n"})
+    build(engine, project, f"--cache-to=type=local,dest={tmp_path}/cache")
+    engine.post("/build/prune?all=1")
+    write(project, {"src/app.py": "new"})
+    (reason,) = reasons(engine, project, f"--cache-from=type=local,src={tmp_path}/cache").values()
+    assert reason.startswith("files of the context have changed: at least one of src/")
+
+
+@pytest.mark.parametrize(
+    ("sources", "reason"),
+    [
+        ("src/*.py", "src/app.py has changed"),
+        ("sr?/app*", "src/app.py has changed"),
+        ("--exclude=*.md src", "files of the context have changed: src"),
+    ],
+)
+def test_only_files_that_the_step_reads_are_named(engine: Engine, project: Path, sources: str, reason: str) -> None:
+    write(project, {"Dockerfile": f"FROM scratch\nCOPY {sources} /some/\nCOPY . /all\n", "src/notes.md": "old"})
+    build(engine, project)
+    write(project, {"src/app.py": "new", "src/notes.md": "new"})
+    assert list(reasons(engine, project).values()) == [reason]
+
+
+def test_files_that_are_sent_each_time_are_not_named(engine: Engine, project: Path) -> None:
+    (project / "src/link.py").hardlink_to(project / "src/1.py")
+    os.setxattr(project / "src/2.py", "user.note", b"same")
+    build(engine, project)
+    write(project, {"src/app.py": "new"})
+    assert reasons(engine, project) == {"COPY src": "src/app.py has changed"}
+
+
+def test_changes_since_a_transfer_without_a_result_are_not_named(engine: Engine, project: Path) -> None:
+    """src/1.py differs from the last transfer, but is as the cached result has read it."""
+    dockerfile = "FROM busybox\nRUN --mount=source=src,target=/src grep -q same /src/1.py\n"
+    build(engine, write(project, {"Dockerfile": dockerfile}))
+    assert "ERROR" in build(engine, write(project, {"src/1.py": "broken"}), check=False)
+    write(project, {"src/1.py": "same", "src/app.py": "new"})
+    assert list(reasons(engine, project).values()) == ["files of the context have changed: src"]
+
+
+def test_a_step_is_compared_with_the_result_that_has_the_most_similar_settings(engine: Engine, project: Path) -> None:
+    write(project, {"Dockerfile": "FROM busybox\nARG SHA NODE\nRUN true\n"})
+    for node in (22, 24):
+        build(engine, project, "--build-arg=SHA=1", f"--build-arg=NODE={node}")
+    assert reasons(engine, project, "--build-arg=SHA=2", "--build-arg=NODE=22") == {"RUN true": "$SHA has changed"}
+    with_host = ("--build-arg=SHA=1", "--build-arg=NODE=24", "--add-host=db:127.0.0.1")
+    assert reasons(engine, project, *with_host) == {"RUN true": "an option or a variable has changed"}
+
+
+def test_a_cache_that_has_lost_its_layers_is_not_taken_for_a_minimal_one(
+    engine: Engine, project: Path, tmp_path: Path
+) -> None:
+    write(project, {"Dockerfile": "FROM busybox\nRUN touch /file\n"})
+    build(engine, project, f"--cache-to=type=local,dest={tmp_path}/cache,mode=max")
+    engine.post("/build/prune?all=1")
+    for blob in tmp_path.glob("cache/blobs/*/*"):
+        if not blob.read_bytes().startswith(b"{"):
+            blob.unlink()
+    assert reasons(engine, project, f"--cache-from=type=local,src={tmp_path}/cache", f"-o{tmp_path}/out") == {
+        "RUN touch": "the imported cache lists its files, but they are unavailable or unusable"
+    }

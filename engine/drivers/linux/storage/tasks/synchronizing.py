@@ -190,7 +190,9 @@ class _Receiver:
         previous = self._alike_in_previous(entry)
         if previous is None:
             self._differs = True
-            if self._previous is not None and not stat.S_ISDIR(entry.mode):
+            # Hard links and files with extended attributes are received each time, and may be the same.
+            is_compared = not entry.xattrs and not (stat.S_ISREG(entry.mode) and entry.link)
+            if self._previous is not None and is_compared and not stat.S_ISDIR(entry.mode):
                 self._note_change(entry.path)
         elif stat.S_ISREG(entry.mode) and previous.st_mtime_ns != entry.mtime_ns:
             self._differs = True
