@@ -6,7 +6,7 @@ The lists have BuildKit's attributes, those that its clients add, and the engine
 from collections.abc import Iterable, Iterator
 
 from engine.builder.documents import s3_options
-from engine.builder.documents.outputs import FILES, Exporter, invalid, is_annotation
+from engine.builder.documents.outputs import FILES, Exporter, invalid, is_annotation, one_of
 
 _COMPRESSION = "compression compression-level force-compression"
 _OF_IMAGES = frozenset(
@@ -28,8 +28,13 @@ _NAME_LENGTH_MAX = 64
 
 
 def check_file_output(output: Exporter) -> None:
-    """Raise Rejected(INVALID) if a `local` or `tar` output has an unknown attribute, which may be meant to limit it."""
+    """Raise Rejected(INVALID) if a `local` or `tar` output has an unknown attribute, which may be meant to limit it.
+
+    Its `mode` is the client's business, but a client before buildx 0.35 passes any value on. The request does not say
+    whether the client is one that can delete files.
+    """
     if output.type in FILES:
+        one_of(output.attributes.get("mode", "").strip().lower() or "copy", ("copy", "delete"), "output mode")
         for name in _others(output, _OF_FILES | _OF_IMAGES):
             raise invalid(f'unknown attribute "{name}" of the output type={output.type}')
 

@@ -57,6 +57,7 @@ def test_src_applies_to_each_platform(engine: Engine, reports: Path, tmp_path: P
         ("src=/app/.npmrc", "src=/app/.npmrc: not a directory"),
         ("src=", "empty value for src"),
         ("only=hidden", 'unknown attribute "only" of the output type=local'),
+        ("mode=bogus", 'unsupported output mode "bogus": use copy or delete'),
     ],
 )
 def test_an_output_with_a_wrong_attribute_gets_no_files(
