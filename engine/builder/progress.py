@@ -4,7 +4,7 @@ Kept in memory as long as the build, so that a client may start to follow at any
 limited to 2 MiB, and its end follows when the vertex completes, as in BuildKit. None of it is in the log.
 """
 
-from collections.abc import AsyncIterator, Iterable, Iterator
+from collections.abc import AsyncIterator, Iterable, Iterator, Sequence
 from contextlib import contextmanager
 
 import msgspec
@@ -176,17 +176,32 @@ class Progress:
         position = 0
         while True:
             more = self._changed.next
-            batch = tuple(self._items[position : position + BATCH_MAX])
+            available = self._items[position : position + BATCH_MAX]
+            batch = _until_restart(available)
             position += len(batch)
             if batch:
                 yield batch
-                if len(batch) < BATCH_MAX:
+                if len(batch) == len(available) < BATCH_MAX:
                     with trio.move_on_after(pause_s):
                         await self._ended.wait()
             elif self._ended.is_set():
                 return
             else:
                 await more.wait()
+
+
+def _until_restart(items: Sequence[Item]) -> tuple[Item, ...]:
+    """Return the items up to a vertex that starts again after its output.
+
+    buildx reads the states in a batch before the output, which would then get a time before the new start.
+    """
+    first_output_at: dict[Digest, int] = {}
+    for number, item in enumerate(items):
+        if isinstance(item, VertexOutput):
+            first_output_at.setdefault(item.vertex, item.at)
+        elif isinstance(item, VertexState) and item.started_at > first_output_at.get(item.digest, item.started_at):
+            return tuple(items[:number])
+    return tuple(items)
 
 
 class VertexProgress:

@@ -1,7 +1,7 @@
 """What a client reads of a build's progress."""
 
 from engine.aggregates.values.ids import Digest
-from engine.builder.progress import Progress, VertexState, VertexTransfer
+from engine.builder.progress import Progress, VertexOutput, VertexState, VertexTransfer
 
 
 async def test_a_vertex_that_fails_ends_its_transfers() -> None:
@@ -16,3 +16,19 @@ async def test_a_vertex_that_fails_ends_its_transfers() -> None:
     progress.end()
     items = [item async for batch in progress.follow() for item in batch if isinstance(item, VertexTransfer)]
     assert {item.id: item.completed_at for item in items} == {"sent": 2, "abandoned": 3, "running": 0}
+
+
+async def test_a_vertex_starts_again_in_another_batch_than_its_earlier_output() -> None:
+    """buildx would show that output with a negative time."""
+    vertex = Digest("withdrawn")
+    first = (
+        VertexState(digest=vertex, name="RUN make", started_at=1),
+        VertexOutput(vertex=vertex, stream=2, data=b"not cached\n", at=2),
+        VertexState(digest=vertex, name="RUN make", started_at=1, completed_at=3),
+    )
+    again = VertexState(digest=vertex, name="RUN make", started_at=4)
+    progress = Progress()
+    for item in (*first, again):
+        progress.show(item)
+    progress.end()
+    assert [batch async for batch in progress.follow()] == [first, (again,)]
