@@ -132,6 +132,8 @@ class BuildMachine(TwinMachine):
     @step(instruction=dockerfiles.recent_instructions, options=dockerfiles.recent_options)
     def add_recent_instruction(self, instruction: str, options: Sequence[str]) -> None:
         if buildkit_release(self.twins.docker) >= dockerfiles.RECENT_BUILDKIT:
+            self.twins.counts["recent instructions"] += 1
+            self.twins.counts["recent options"] += bool(options)
             self.last.append(instruction)
             self._build(*options)
 
@@ -148,6 +150,7 @@ class BuildMachine(TwinMachine):
                 return {member.name: [member.mode, member.uid, member.gid] for member in tar}
 
         if buildkit_release(self.twins.docker) >= dockerfiles.RECENT_BUILDKIT:
+            self.twins.counts["exported folders"] += 1
             self.twins.same("export", observe)
             self.twins.both(lambda daemon: daemon.post("/build/prune?all=1"))  # A failed build leaves other steps.
 
@@ -283,6 +286,19 @@ def test_an_unusual_copy_gives_the_same_files_or_fails_on_both(machine: BuildMac
     if machine.twins.peer_version < CURRENT_VERSION:
         pytest.skip("these Dockerfiles need a current dockerd on PATH")
     machine.write_dockerfile([], "first", [copy])
+
+
+@trial
+def test_the_options_of_a_recent_buildkit_give_the_same_results(machine: BuildMachine) -> None:
+    """A short random run seldom has a trigger in the first stage when it draws BUILDKIT_DISABLE_ONBUILD."""
+    if buildkit_release(machine.twins.docker) < dockerfiles.RECENT_BUILDKIT:
+        pytest.skip("these options need a dockerd with a recent BuildKit on PATH")
+    machine.write_dockerfile(["ONBUILD COPY a.txt /triggered"], "first", ["EXPOSE 80"])
+    for owner, value in (("5:", 1), ("app:", 0)):
+        options = ("--build-arg", f"BUILDKIT_DISABLE_ONBUILD={value}")
+        machine.add_recent_instruction(f"COPY --chown={owner} d /out/{value}/", options)
+    for source in ("/out", "/etc/passwd", "/missing"):
+        machine.export_folder(source)
 
 
 @trial
