@@ -21,7 +21,7 @@ from engine.builder.session.source_cache import CachedSource, SourceCache
 from engine.drivers.interfaces.build_trees import BuildTrees, NewFile, Permissions
 from engine.drivers.interfaces.egress import Guard
 from engine.drivers.interfaces.registry import Registry, WebConnectError, WebContent, WebRequest, WebStatusError
-from engine.drivers.interfaces.repositories import Checkout, Repositories, Repository
+from engine.drivers.interfaces.repositories import Checkout, Commit, Repositories, Repository
 from engine.formats.llb.graph import Vertex, digest_of
 from engine.formats.llb.keys import Key
 from engine.formats.llb.operations import NONE, Copy, FileAction, Source
@@ -40,6 +40,17 @@ _GIT = "git://"
 _COMMIT = regexp.compile(r"[0-9a-f]{40}|[0-9a-f]{64}")
 _HEADER = "http.header."
 _DEFAULT_MODE = 0o600
+
+
+class _StatusError(DriverError):
+    """A server's refusal, without the page that it has sent."""
+
+    def __init__(self, url: str, refusal: WebStatusError) -> None:
+        message = f"failed to download {without_credentials(url)}: invalid response status {refusal.status}"
+        super().__init__(
+            "download", message, kind=refusal.kind, retriable=refusal.retriable, retry_after_s=refusal.retry_after_s
+        )
+        self.refusal = refusal
 
 
 class RemoteSources:
@@ -112,12 +123,10 @@ class RemoteSources:
                         return last
         try:
             file = await retried(partial(self._get, build, source, headers, guard), may_pass=_may_pass)
-        except WebStatusError as error:
-            if build.settings.is_classic:
-                raise
-            url = without_credentials(source.identifier)
-            message = f"failed to download {url}: invalid response status {error.status}"
-            raise DriverError("download", message, kind=error.kind) from error
+        except _StatusError as error:
+            if build.settings.is_classic:  # Its message has the server's page.
+                raise error.refusal from None
+            raise
         if file is None:
             if last is None or not last.etag:
                 raise DriverError("download", "invalid not-modified ETag", kind=ErrorKind.INVALID)
@@ -131,8 +140,11 @@ class RemoteSources:
         self, build: Build, source: Source, headers: Mapping[str, str], guard: Guard | None
     ) -> CachedSource | None:
         """Make one attempt to download a file. Return None if the server says that it is unchanged."""
-        async with self._registry.download(source.identifier, headers, WebRequest(guard=guard)) as content:
-            return None if content.is_unchanged else await self._save(build, source, content)
+        try:
+            async with self._registry.download(source.identifier, headers, WebRequest(guard=guard)) as content:
+                return None if content.is_unchanged else await self._save(build, source, content)
+        except WebStatusError as refusal:
+            raise _StatusError(source.identifier, refusal) from refusal
 
     async def _save(self, build: Build, source: Source, content: WebContent) -> CachedSource:
         attributes = source.attributes
@@ -197,15 +209,13 @@ class RemoteSources:
             submodules=attributes.get("git.skipsubmodules") != "true",
             commit_times=attributes.get("git.mtime") == "commit",
         )
-        snapshot = build.temporary_snapshot(self._entropy.hex_id())
         authorization = await self._git_authorization(build, vertex, url, attributes)
         known_hosts = attributes.get("git.knownsshhosts", "")
         async with self._agent(build, vertex, attributes.get("git.mountsshsock", "")) as agent:
             repository = Repository(
                 url=url, authorization=authorization, agent=agent, known_hosts=known_hosts, guard=guard
             )
-            async with self._trees.populate(snapshot) as directory:
-                commit = await self._repositories.check_out(repository, checkout, directory)
+            snapshot, commit = await retried(partial(self._clone, build, repository, checkout))
         pin = Pin(
             vertex=vertex,
             digest=_commit_digest(commit.id),
@@ -220,6 +230,12 @@ class RemoteSources:
         # The index and the packs in .git are different in each checkout of the same commit.
         identity = repr((url, replace(checkout, checksum=""), commit.id, commit.tag_id, commit.reference))
         return Result(outputs=((snapshot,),), key=Key(digest_of(identity.encode())), is_volatile=True), pin
+
+    async def _clone(self, build: Build, repository: Repository, checkout: Checkout) -> tuple[str, Commit]:
+        """Make one attempt to check out, into a new snapshot."""
+        snapshot = build.temporary_snapshot(self._entropy.hex_id())
+        async with self._trees.populate(snapshot) as directory:
+            return snapshot, await self._repositories.check_out(repository, checkout, directory)
 
     async def _folder(self, build: Build, snapshot: str, folder: str) -> Result:
         inner = build.temporary_snapshot(self._entropy.hex_id())

@@ -156,3 +156,13 @@ def test_a_download_is_repeated_after_a_fault(engine: Engine, server: Server, tm
     output = build(engine, context(tmp_path, f"ADD {server.url}/file /"), f"-o{tmp_path}/out")
     assert (tmp_path / "out/file").read_text() == "text"
     assert output.count("Retrying") == len(server.requests) - 1 == 3
+    assert "invalid response status 503)" in output
+    assert "DOCTYPE" not in output
+
+
+def test_a_checkout_is_repeated_after_a_fault(engine: Engine, server: Server, tmp_path: Path) -> None:
+    folder = context(tmp_path, f"ADD {server.url}/app/.git#{server.commit('first')} /")
+    server.faults += ("503", "drop")
+    assert build(engine, folder, f"-o{tmp_path}/out").count("Retrying") == 2
+    assert (tmp_path / "out/first").read_text() == "first"
+    assert "Retrying" not in build(engine, context(tmp_path, f"ADD {server.url}/missing.git /"), check=False)

@@ -75,7 +75,11 @@ class LinuxRepositories:
                 environment=_inherited("PATH") | proxies,
                 is_restricted=repository.guard is not None,
             )
-            return Commit(**await self._launcher.run(call, trees=_host_trees()))
+            try:
+                return Commit(**await self._launcher.run(call, trees=_host_trees()))
+            except DriverError as error:
+                error.retriable = error.kind is ErrorKind.UNAVAILABLE
+                raise
 
 
 def _inherited(*names: str) -> dict[str, str]:

@@ -20,6 +20,11 @@ SILENCE_S = 60
 """A transfer fails if the server sends less than a kilobyte per second for this long."""
 _NO_SHALLOW_MESSAGES = ("shallow", "--depth", "not our ref", "unadvertised object")
 """Git's error messages for servers that cannot send single commits."""
+_OUTAGE_MESSAGES = (
+    *(f"{prefix} {status}" for prefix in ("returned error:", "HTTP") for status in (408, 429, 500, 502, 503, 504)),
+    *("Empty reply from server", "Connection reset by peer", "transfer closed with", "early EOF"),
+)
+"""Git's error messages for a server that is busy or has dropped the connection. Its exit status is always the same."""
 _OUTPUT_BYTES_MAX = 1 << 20
 _TIME_DIGITS_MAX = 10
 
@@ -130,7 +135,8 @@ class _Git:
             message = f"failed to fetch remote {self.url}: {reason}"
             if self._is_restricted and any(f"transport '{name}' not allowed" in reason for name in ("ssh", "git")):
                 raise TaskError("forbidden", f"builder.egress allows Git only over HTTP and HTTPS: {message}")
-            raise TaskError("system", message)
+            is_outage = any(text in reason for text in _OUTAGE_MESSAGES)
+            raise TaskError("unavailable" if is_outage else "system", message)
         return _text(result.stdout)
 
 
