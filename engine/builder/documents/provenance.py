@@ -12,7 +12,7 @@ from msgspec.structs import replace
 from engine.aggregates.values.image.reference import parse
 from engine.builder.documents.manifests import Attestation, Json, digest_set, package_url
 from engine.builder.documents.outputs import flag, invalid, one_of
-from engine.builder.documents.redaction import ARGUMENT
+from engine.builder.documents.redaction import ARGUMENT, without_arguments_in_query
 from engine.formats.dockerfile.interface import DOCKERFILE, DOCKERFILE_VERSION
 from engine.formats.dockerfile.platforms import format_platform
 from engine.formats.llb.graph import Graph, Vertex
@@ -184,7 +184,11 @@ class _Facts:
         )
 
     def _materials(self) -> list[Json]:
-        return [{"uri": uri, "digest": digest_set(digest)} for uri, digest in self._digests.items()]
+        hidden = {name: self._invocation.options[name] for name in self._hidden}
+        return [
+            {"uri": without_arguments_in_query(uri, hidden) if "://" in uri else uri, "digest": digest_set(digest)}
+            for uri, digest in self._digests.items()
+        ]
 
     def _config_source(self, path_field: str) -> Json:
         uri = self._options.get("context", "")

@@ -1,7 +1,9 @@
 """Keeps what may be secret in a build's options out of the log, and out of default attestations."""
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Iterator, Mapping
+from contextlib import contextmanager
 
+from engine.lib.errors import DriverError, Rejected
 from engine.lib.printable import without_url_secrets
 
 ARGUMENT = "build-arg:"
@@ -84,6 +86,22 @@ def without_arguments(text: str, options: Mapping[str, str]) -> str:
         pieces += (text[position:start], names[value])
         position = start + len(value)
     return without_url_secrets("".join(pieces) + text[position:])
+
+
+def without_arguments_in_query(url: str, options: Mapping[str, str]) -> str:
+    """Hide the query of a URL if it contains the value of a build argument, which is often a token."""
+    return without_url_secrets(url) if has_argument_value(url.partition("?")[2].partition("#")[0], options) else url
+
+
+@contextmanager
+def hiding_url_secrets() -> Iterator[None]:
+    """Hide user, password and query of the URLs in the errors of the block."""
+    try:
+        yield
+    except (DriverError, Rejected) as error:
+        error.message = without_url_secrets(error.message)
+        error.args = (error.message,)
+        raise
 
 
 def shortened(message: str) -> str:

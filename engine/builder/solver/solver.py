@@ -54,6 +54,7 @@ from engine.formats.llb.operations import NONE, Exec, File, Passthrough, Source
 from engine.formats.llb.operations import Build as Nested
 from engine.lib.entropy import Entropy
 from engine.lib.errors import DriverError, Reason, Rejected, describe_unexpected
+from engine.lib.printable import without_url_secrets
 
 DEFINITION = "buildkit.llb.definition"
 """The input of a nested build, and the usual name of its file."""
@@ -245,13 +246,7 @@ class Solver:
         self, build: Build, graph: Graph, outcomes: dict[Digest, Future[Result]], vertex: Vertex
     ) -> None:
         future = outcomes[vertex.digest]
-        metadata = graph.metadata.get(vertex.digest)
-        state = VertexState(
-            digest=vertex.digest,
-            name=graph.name(vertex.digest),
-            inputs=tuple(edge.digest for edge in vertex.inputs),
-            group=metadata.progress_group if metadata is not None else None,
-        )
+        state = _waiting_state(graph, vertex)
         build.progress.show(state)
         try:
             inputs = [await outcomes[Digest(edge.digest)].get() for edge in vertex.inputs]
@@ -652,6 +647,19 @@ def _add_vertices(build: Build, graph: Graph) -> list[Vertex]:
         for edge in vertex.inputs:
             build.dependents[Digest(edge.digest)].add(vertex.digest)
     return new_vertices
+
+
+def _waiting_state(graph: Graph, vertex: Vertex) -> VertexState:
+    """Return how a vertex is shown before it starts: a command as it is, and the URL of a source without secrets."""
+    metadata = graph.metadata.get(vertex.digest)
+    group = metadata.progress_group if metadata is not None else None
+    name = graph.name(vertex.digest)
+    return VertexState(
+        digest=vertex.digest,
+        name=name if isinstance(vertex.operation, Exec) else without_url_secrets(name),
+        inputs=tuple(edge.digest for edge in vertex.inputs),
+        group=None if group is None else replace(group, name=without_url_secrets(group.name)),
+    )
 
 
 def _running_name(build: Build, vertex: Vertex, step: Step) -> _RunningName:

@@ -21,6 +21,7 @@ from engine.aggregates.values.image.reference import parse as parse_reference
 from engine.builder.build import Build
 from engine.builder.concurrency import together
 from engine.builder.content.stores import ClientStore, Content, read_document
+from engine.builder.documents.redaction import hiding_url_secrets
 from engine.builder.drivers import BuildDrivers
 from engine.builder.progress import VertexProgress
 from engine.builder.results import Deferred, ImportedStep, Pin, Result
@@ -42,7 +43,7 @@ from engine.formats.llb.operations import Platform as WirePlatform
 from engine.formats.llb.source_policy import NotAnImageError
 from engine.lib.errors import DriverError, ErrorKind, Reason, Rejected
 from engine.lib.gocompat import regexp
-from engine.lib.printable import without_credentials, without_url_secrets
+from engine.lib.printable import without_url_secrets
 from engine.lib.retries import reporting_retries_to
 from engine.lib.rpc.messages import to_value
 from engine.lib.rpc.proto import buildkit_pb2 as pb
@@ -155,7 +156,8 @@ class Sources:
         return result
 
     async def _apply_policy(self, source: Source, platform: WirePlatform | None, build: Build) -> Source:
-        return await allowed_source(self._sessions, build, source, platform, partial(self._describe, build))
+        with hiding_url_secrets():
+            return await allowed_source(self._sessions, build, source, platform, partial(self._describe, build))
 
     async def _describe(self, build: Build, source: Source, request: pb.SourceMetaRequest) -> pb.SourceMetaResponse:
         """Tell a policy what a source resolves to."""
@@ -163,7 +165,7 @@ class Sources:
         kind, _, name = source.identifier.partition("://")
         response = pb.SourceMetaResponse(source=request.source)
         async with build.vertex_progress(
-            f"resolve {without_credentials(source.identifier)}", self._store.clock
+            f"resolve {without_url_secrets(source.identifier)}", self._store.clock
         ) as progress:
             if kind in REMOTE:
                 return remote_meta(source, (await self._download(make_vertex(source), build))[1], request)
@@ -191,7 +193,7 @@ class Sources:
                 fetch = self._remote.check_out if source.identifier.startswith("git://") else self._remote.fetch_url
                 progress = VertexProgress(build.progress, vertex.digest, self._store.clock)
                 async with guarding(self._store, self._drivers.egress, self._egress_list, build, key) as guard:
-                    with reporting_retries_to(partial(_show_retry, progress)):
+                    with hiding_url_secrets(), reporting_retries_to(partial(_show_retry, progress)):
                         downloads[key] = await fetch(build, vertex, guard)
         return downloads[key]
 

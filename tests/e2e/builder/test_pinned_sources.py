@@ -166,3 +166,33 @@ def test_a_checkout_is_repeated_after_a_fault(engine: Engine, server: Server, tm
     assert build(engine, folder, f"-o{tmp_path}/out").count("Retrying") == 2
     assert (tmp_path / "out/first").read_text() == "first"
     assert "Retrying" not in build(engine, context(tmp_path, f"ADD {server.url}/missing.git /"), check=False)
+
+
+@pytest.mark.parametrize(
+    ("instruction", "expected"),
+    [
+        (f"ADD {CHECKSUM} URL/other/file?token=$TOKEN /", "digest mismatch"),
+        ("ADD URL/missing?token=$TOKEN /", "invalid response status 404"),
+        ("ADD URL/missing.git /", "failed to fetch remote"),
+        ("ADD --link URL/file?token=$TOKEN /", "Retrying"),
+        ("ADD http://ci:$TOKEN@127.0.0.1:1/file /", "connection refused"),
+    ],
+)
+def test_the_output_has_no_secrets_of_a_url(
+    engine: Engine, server: Server, tmp_path: Path, instruction: str, expected: str
+) -> None:
+    folder = context(tmp_path, "ARG TOKEN", instruction.replace("URL", server.url.replace("//", "//ci:$TOKEN@")))
+    server.faults.append("drop")
+    output = build(engine, folder, "--build-arg=TOKEN=sesame", check=False)
+    assert expected in output
+    assert "sesame" not in output
+
+
+def test_minimal_provenance_hides_a_query_with_an_argument(engine: Engine, server: Server, tmp_path: Path) -> None:
+    folder = context(tmp_path, "ARG TOKEN", f"ADD {server.url}/file?token=$TOKEN {server.url}/other/file?v=two /")
+    for mode, query in (("min", "xxxxx"), ("max", "token=sesame")):
+        build(engine, folder, "--build-arg=TOKEN=sesame", f"--provenance=mode={mode}", f"-o{tmp_path}/{mode}")
+        definition = json.loads((tmp_path / mode / "provenance.json").read_text())["predicate"]["buildDefinition"]
+        uris = [material["uri"] for material in definition["resolvedDependencies"]]
+        assert uris == [f"{server.url}/file?{query}", f"{server.url}/other/file?v=two"]
+    assert "sesame" not in (tmp_path / "min/provenance.json").read_text()
