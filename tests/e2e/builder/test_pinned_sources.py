@@ -2,6 +2,7 @@
 
 import hashlib
 import json
+import re
 import threading
 from collections.abc import Iterator
 from functools import partial
@@ -196,3 +197,16 @@ def test_minimal_provenance_hides_a_query_with_an_argument(engine: Engine, serve
         uris = [material["uri"] for material in definition["resolvedDependencies"]]
         assert uris == [f"{server.url}/file?{query}", f"{server.url}/other/file?v=two"]
     assert "sesame" not in (tmp_path / "min/provenance.json").read_text()
+
+
+def test_only_the_fetched_results_of_an_import_stay(engine: Engine, server: Server, tmp_path: Path) -> None:
+    """The steps of another stage have left no files, so a build without the import runs them."""
+    stages = (f"ADD {CHECKSUM} {server.url}/file /", "FROM scratch", "COPY --from=0 /file /copy")
+    folder = context(tmp_path, *stages)
+    build(engine, folder, f"--cache-to=type=local,dest={tmp_path}/cache,mode=max")
+    engine.post("/build/prune?all=1")
+    server.requests.clear()
+    build(engine, folder, f"--cache-from=type=local,src={tmp_path}/cache", f"-o{tmp_path}/out")
+    assert server.requests == []
+    assert re.search(r"COPY --from=0 .*\n#\d+ CACHED", build(engine, folder))
+    assert server.requests == ["/file"]
