@@ -83,3 +83,18 @@ def test_only_the_credentials_of_the_request_are_used(engine: Engine, bucket: Bu
     assert "hidden" not in done.stderr + engine.log.read_text()
     assert keys(bucket, "manifests/") == []
     assert "status 404 (NoSuchKey)" in build(engine, tmp_path, f"--cache-from={bucket.cache},name=missing")
+
+
+def test_a_bucket_that_has_lost_its_layers_is_named_as_the_reason(
+    engine: Engine, bucket: Bucket, tmp_path: Path
+) -> None:
+    context = write(tmp_path / "context", {"Dockerfile": STAGES})
+    cache = f"{bucket.cache},prefix=lost/"
+    build(engine, context, f"--cache-to={cache},mode=max")
+    engine.post("/build/prune?all=1")
+    for key in keys(bucket, "lost/blobs/"):
+        if bucket.request(f"/{quote(key)}", "--range", "0-0").stdout != "{":
+            assert bucket.request(f"/{quote(key)}", "-XDELETE").returncode == 0
+    output = build(engine, context, f"--cache-from={cache}", f"-o{tmp_path}/out")
+    assert "not cached: the imported cache lists its files, but they are unavailable" in output
+    assert "mode=max" not in output
