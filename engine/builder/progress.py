@@ -4,7 +4,7 @@ Kept in memory as long as the build, so that a client may start to follow at any
 limited to 2 MiB, and its end follows when the vertex completes, as in BuildKit. None of it is in the log.
 """
 
-from collections.abc import AsyncIterator, Iterable, Iterator, Sequence
+from collections.abc import AsyncIterator, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 
 import msgspec
@@ -104,6 +104,8 @@ class Progress:
         """The latest clipped output of running vertices, by stream."""
         self._unfinished: dict[Digest, dict[str, VertexTransfer]] = {}
         """The running transfers of each vertex, by id."""
+        self._groups: dict[Digest, str] = {}
+        """The id of the progress group of each vertex that has one."""
         self._changed = Notifier()
         self._ended = trio.Event()
         self.size = 0
@@ -114,6 +116,8 @@ class Progress:
             case VertexOutput():
                 self._show_output(item)
             case VertexState():
+                if item.group is not None:
+                    self._groups[item.digest] = item.group.id
                 if item.completed_at:
                     self._show_tails(item)
                     self._finish_transfers(item)
@@ -177,7 +181,7 @@ class Progress:
         while True:
             more = self._changed.next
             available = self._items[position : position + BATCH_MAX]
-            batch = _until_restart(available)
+            batch = _until_restart(available, self._groups)
             position += len(batch)
             if batch:
                 yield batch
@@ -190,17 +194,20 @@ class Progress:
                 await more.wait()
 
 
-def _until_restart(items: Sequence[Item]) -> tuple[Item, ...]:
-    """Return the items up to a vertex that starts again after its output.
+def _until_restart(items: Sequence[Item], groups: Mapping[Digest, str]) -> tuple[Item, ...]:
+    """Return the items up to a start that follows the output of the same vertex, or of one in its group.
 
-    buildx reads the states in a batch before the output, which would then get a time before the new start.
+    buildx shows the time of output since the latest start in its group, such as both halves of `COPY --link`. It reads
+    the states in a batch before the output, which would then get a negative time.
     """
-    first_output_at: dict[Digest, int] = {}
+    first_output_at: dict[str, int] = {}
     for number, item in enumerate(items):
         if isinstance(item, VertexOutput):
-            first_output_at.setdefault(item.vertex, item.at)
-        elif isinstance(item, VertexState) and item.started_at > first_output_at.get(item.digest, item.started_at):
-            return tuple(items[:number])
+            first_output_at.setdefault(groups.get(item.vertex, item.vertex), item.at)
+        elif isinstance(item, VertexState):
+            output_at = first_output_at.get(groups.get(item.digest, item.digest))
+            if output_at is not None and output_at < item.started_at:
+                return tuple(items[:number])
     return tuple(items)
 
 

@@ -154,3 +154,11 @@ def test_a_cache_that_has_lost_its_layers_is_not_taken_for_a_minimal_one(
     assert reasons(engine, project, f"--cache-from=type=local,src={tmp_path}/cache", f"-o{tmp_path}/out") == {
         "RUN touch": "the imported cache lists its files, but they are unavailable or unusable"
     }
+
+
+def test_the_reason_of_a_linked_copy_has_no_negative_time(engine: Engine, project: Path) -> None:
+    copies = "".join(f"COPY --link src/{number}.py /\n" for number in range(8))
+    output = build(engine, write(project, {"Dockerfile": f"FROM busybox\n{copies}"}))
+    times = re.findall(r"(\S+) not cached:", output)
+    assert times
+    assert not [time for time in times if time.startswith("-")]

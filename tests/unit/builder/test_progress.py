@@ -2,6 +2,7 @@
 
 from engine.aggregates.values.ids import Digest
 from engine.builder.progress import Progress, VertexOutput, VertexState, VertexTransfer
+from engine.formats.llb.graph import ProgressGroup
 
 
 async def test_a_vertex_that_fails_ends_its_transfers() -> None:
@@ -32,3 +33,19 @@ async def test_a_vertex_starts_again_in_another_batch_than_its_earlier_output() 
         progress.show(item)
     progress.end()
     assert [batch async for batch in progress.follow()] == [first, (again,)]
+
+
+async def test_the_second_half_of_a_linked_copy_starts_in_another_batch_than_the_output_of_the_first() -> None:
+    """buildx shows both as one step, whose times count from the latest start."""
+    group = ProgressGroup(id="stage:0:2", name="COPY --link a /")
+    first = (
+        VertexState(digest=Digest("copy"), name="COPY", group=group, started_at=1),
+        VertexOutput(vertex=Digest("copy"), stream=2, data=b"not cached\n", at=2),
+        VertexState(digest=Digest("unrelated"), name="RUN make", started_at=3),
+    )
+    merge = VertexState(digest=Digest("merge"), name="LINK", group=group, started_at=4)
+    progress = Progress()
+    for item in (*first, merge):
+        progress.show(item)
+    progress.end()
+    assert [batch async for batch in progress.follow()] == [first, (merge,)]
