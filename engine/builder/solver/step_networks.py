@@ -18,6 +18,7 @@ from engine.aggregates.container.state import ContainerState
 from engine.aggregates.decider import Command
 from engine.aggregates.network.network import AllocateEndpoint, NetworkState, ReleaseEndpoint
 from engine.aggregates.values.container.config import EndpointConfig, EndpointIPAMConfig, HostConfig
+from engine.aggregates.values.container.etc_files import LOOPBACK_SERVERS
 from engine.aggregates.values.ids import ContainerID, EndpointID, NetworkID
 from engine.aggregates.values.network.drivers import GATEWAY_NETWORK
 from engine.aggregates.values.network.egress import egress_policy
@@ -132,7 +133,7 @@ class StepNetworks:
         await container_network.join(container, netns_fd, self._joins(step_id, hostname))
         await container_network.balance(netns_fd, endpoints)
         if self.has_resolver(endpoints, container.host):
-            upstreams = self._dns or self._host_profile.resolv_conf().nameservers
+            upstreams = self._dns or self._host_profile.resolv_conf().nameservers or LOOPBACK_SERVERS
             network_ids = [NetworkID(endpoint.network_id) for endpoint in endpoints]
             await self._drivers.resolver.serve(step_id, netns_fd, network_ids, upstreams)
 

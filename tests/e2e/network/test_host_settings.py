@@ -11,6 +11,7 @@ import pytest
 
 from tests.support.commands.networks import address, serve
 from tests.support.engine import Engine, running_engine
+from tests.support.images import layer_of
 from tests.support.network.neighbour_host import Neighbour, fetch_locally, neighbour, standing_in
 
 pytestmark = pytest.mark.root
@@ -124,6 +125,9 @@ def test_each_start_reads_the_hosts_name_servers(engine: Engine) -> None:
         name_server.settimeout(60)
         engine.cli("run", "-d", "--network", "own", "busybox", "nslookup", "intranet.example")
         assert b"intranet" in name_server.recv(512)
+        dockerfile = b"FROM busybox\nRUN timeout 2 nslookup packages.example || true"
+        engine.request("POST", "/build?networkmode=own", layer_of({"Dockerfile": dockerfile}))
+        assert any(b"packages" in name_server.recv(512) for _ in range(50))
     hosts_file.write_text("nameserver 192.0.2.7\n")
     assert "nameserver 192.0.2.7" in seen("bridge")
     hosts_file.write_text("nameserver 127.0.0.53\n")
