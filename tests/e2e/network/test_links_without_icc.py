@@ -104,3 +104,25 @@ def test_a_neighbour_reaches_a_published_port_only_at_the_hosts_address(engine: 
         engine.cli("rm", "-f", "db")
     finally:
         engine.in_namespace("sysctl", "-e", f"{setting}={before}")
+
+
+@pytest.mark.parametrize("flushed", ["ruleset", "table bridge ishmael"])
+@pytest.mark.parametrize("is_engine_away", [False, True])
+def test_a_flush_leaves_no_published_container_open(engine: Engine, flushed: str, is_engine_away: bool) -> None:
+    """Without br_netfilter, the rules for routed packets cannot make up for those of the bridge."""
+    setting = "net.bridge.bridge-nf-call-iptables"
+    before = engine.in_namespace("sysctl", "-n", setting, check=False).stdout.strip()
+    engine.in_namespace("sysctl", "-e", f"{setting}=1")
+    try:
+        db = serve(engine, "db", "-p", "8080:80")
+        serve(engine, "web")
+        if is_engine_away:
+            engine.stop()
+        engine.in_namespace("sysctl", "-e", f"{setting}=0")
+        engine.in_namespace("nft", f"flush {flushed}", check=False)
+        if is_engine_away:
+            engine.start()
+        engine.wait_for(lambda: not reaches(engine, "web", db, 81))
+        engine.cli("rm", "-f", "db")
+    finally:
+        engine.in_namespace("sysctl", "-e", f"{setting}={before}")

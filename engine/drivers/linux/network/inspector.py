@@ -212,7 +212,9 @@ class LinuxNetworkInspector:
         is_filtered = filters_bridges()
         for endpoint in _bridged_endpoints(ledger):
             name = veth_name(endpoint.join.endpoint.endpoint_id)
-            is_needed = needs_opening(endpoint.join, filters_bridges=is_filtered)
+            is_needed = name in self._sandboxes.opened_veths or needs_opening(
+                endpoint.join, filters_bridges=is_filtered
+            )
             if is_needed and self._kernel.options.firewall and name not in linkers:
                 differences.append(_difference(OPENING, Deviation.MISSING, name, endpoint.container_id))
         return differences + [

@@ -261,7 +261,9 @@ class NftablesFirewall:
     def linkers(self) -> list[str]:
         if not self._has_linkers():
             return []
-        listed = self._nft.listing(f"list set bridge {ruleset.TABLE} linkers")
+        listed = self._nft.listing(f"list table bridge {ruleset.TABLE}")
+        if not any(item.get("rule", {}).get("chain") == "forward" for item in listed):
+            return []  # A flush of the table leaves its sets, which then have no effect.
         owners = [drift.commented(element) for item in listed for element in item.get("set", {}).get("elem", ())]
         return [veth for veth, engine_id in owners if engine_id == self._engine_id]
 

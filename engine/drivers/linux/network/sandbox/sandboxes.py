@@ -94,6 +94,8 @@ class LinuxSandboxes:
 
     def __init__(self, kernel: Kernel, confirm_pid: ConfirmPid | None = None) -> None:
         self._confirm_pid = confirm_pid
+        self.opened_veths: set[str] = set()
+        """The bridge ports that only the rules of link_rules.py isolate."""
         self._kernel = kernel
         self._relays = Relays(kernel.socket_to_containers)
         self._unjoined: dict[ContainerID, ReadySandbox] = {}
@@ -485,7 +487,10 @@ class LinuxSandboxes:
         return is_bridged(join) and self._kernel.options.firewall and not icc_of(join.network)
 
     def _open_if_needed(self, join: Join) -> None:
-        if not (self._icc_disabled(join) and needs_opening(join, filters_bridges=namespaces.filters_bridges())):
+        if not (self._icc_disabled(join) and needs_opening(join, filters_bridges=True)):
+            return
+        if not needs_opening(join, filters_bridges=namespaces.filters_bridges()):  # It may have needed that before.
+            self._set_isolated(veth_name(join.endpoint.endpoint_id), isolated=True)
             return
         try:
             self._open_between(join)
@@ -499,8 +504,12 @@ class LinuxSandboxes:
         veth = veth_name(join.endpoint.endpoint_id)
         ports_by_veth = {veth_name(opening.endpoint_id): opening.ports for opening in join.openings}
         self._kernel.firewall.open_between(veth, ports_by_veth)
+        self.opened_veths.add(veth)
+        self._set_isolated(veth, isolated=False)
+
+    def _set_isolated(self, veth: str, *, isolated: bool) -> None:
         try:
-            transport.transact(self._kernel.route, [links.set_bridge_port(veth, isolated=False)])
+            transport.transact(self._kernel.route, [links.set_bridge_port(veth, isolated=isolated)])
         except OSError as error:
             if error.errno != errno.ENODEV:  # its container is starting or ending
                 raise _join_failed(error) from error
@@ -508,7 +517,9 @@ class LinuxSandboxes:
     def _close_between(self, joins: Sequence[Join]) -> None:
         for join in joins:
             if self._icc_disabled(join):
-                self._kernel.firewall.close_between(veth_name(join.endpoint.endpoint_id))
+                veth = veth_name(join.endpoint.endpoint_id)
+                self._kernel.firewall.close_between(veth)
+                self.opened_veths.discard(veth)
 
     def _reroute(self, netns_fd: int, join: Join) -> None:
         endpoint = join.endpoint
