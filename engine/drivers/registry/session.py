@@ -291,6 +291,8 @@ class Session:
             offered = self._challenges.add(endpoint.base, challenges_of(endpoint, response))
             if not offered:
                 break
+            if endpoint.mirror:  # A proxy before it may change the path. A mirror gets no credentials for any scope.
+                scope = next((found.parameters["scope"] for found in offered if "scope" in found.parameters), scope)
         if not endpoint.serves(response.url):
             raise refusal_by_other_host(response.url, refusal(response, body, None, request.operation))
         pulling = request.to_pull and request.actions == READ

@@ -104,20 +104,22 @@ def test_an_invalid_file_is_named(tmp_path: Path, text: str) -> None:
         read_hosts_file(str(tmp_path), "docker.io")
 
 
+@pytest.mark.parametrize("named_scope", ["", "repository:other/app:pull"])
 async def test_a_mirror_below_a_path_gets_a_token_for_its_own_name_of_the_repository(
-    tmp_path: Path, caplog: pytest.LogCaptureFixture
+    tmp_path: Path, caplog: pytest.LogCaptureFixture, named_scope: str
 ) -> None:
     """The proxy caches of Harbor and Google are set up in this way. A mirror that is skipped is logged."""
 
     def handle(request: Any) -> None:
         url = urlsplit(request.path)
         if url.path == "/token":
-            is_right = parse_qs(url.query)["scope"] == ["repository:proxy/team/app:pull"]
+            is_right = parse_qs(url.query)["scope"] == [named_scope or "repository:proxy/team/app:pull"]
             answer(request, 200, b'{"token":"right"}' if is_right else b'{"token":"wrong"}')
         elif request.headers.get("Authorization") == "Bearer right":
             answer(request, 200, MANIFEST)
         else:
-            answer(request, 401, WWW_Authenticate=f'Bearer realm="http://{mirror.address}/token",service="cache"')
+            scope = named_scope and f',scope="{named_scope}"'
+            answer(request, 401, WWW_Authenticate=f'Bearer realm="http://{mirror.address}/token",service="a"{scope}')
 
     caplog.set_level(logging.INFO)
     with serving(handle) as mirror, serving(lambda request: answer(request, 404)) as origin:
