@@ -112,6 +112,18 @@ def test_the_start_period_of_a_health_check_is_as_long_as_it_was_asked_for(
     play(tmp_path, story)
 
 
+def test_a_probe_that_begins_in_the_start_period_does_not_count_as_a_failure(tmp_path: Path) -> None:
+    async def story(world: World) -> None:
+        times = {"StartPeriod": 3 * 10**9, "StartInterval": 2 * 10**9, "Interval": 20 * 10**9}
+        health = {"Test": ["CMD", *Behaviour(after_s=2, code=1).words], "Retries": 1, **times}
+        body = {"Image": IMAGE, "Cmd": Behaviour().words, "Healthcheck": health}
+        await world.ask("POST", "/containers/create?name=web", body, status=201)
+        await world.ask("POST", "/containers/web/start", status=204)
+        assert await until(lambda: world.state("web").health.status is HealthStatus.UNHEALTHY, 90) > 20
+
+    play(tmp_path, story)
+
+
 def test_a_start_interval_ends_with_the_start_period(tmp_path: Path) -> None:
     async def story(world: World) -> None:
         health = {"Test": ["CMD", *FAILS.words], "StartPeriod": 2 * 10**9, "StartInterval": 60 * 10**9, "Retries": 1}

@@ -278,6 +278,7 @@ class HealthReactor:
     async def _probe(self, state: ContainerState, history: _ProbeHistory, started_at: float) -> None:
         assert state.config.healthcheck is not None, "only containers with a health check are followed"
         timing = schedule(state.config.healthcheck)
+        in_start_period = _in_start_period(started_at, timing)
         result = await self._run_probe(state, timing.timeout_s)
         before, state = state, self._store.container(state.container_id)
         if result.exit_code != 0 and _was_paused(before, state):
@@ -285,9 +286,7 @@ class HealthReactor:
         self.probes += 1
         self.failed_probes += result.exit_code != 0
         health = history.current(state.health)
-        status, streak = judge(
-            health, result, in_start_period=_in_start_period(started_at, timing), retries=timing.retries
-        )
+        status, streak = judge(health, result, in_start_period=in_start_period, retries=timing.retries)
         self._histories[state.container_id] = history
         history.results.append(result)
         if status is not state.health.status:
