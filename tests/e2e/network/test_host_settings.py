@@ -125,6 +125,10 @@ def test_each_start_reads_the_hosts_name_servers(engine: Engine) -> None:
         name_server.settimeout(60)
         engine.cli("run", "-d", "--network", "own", "busybox", "nslookup", "intranet.example")
         assert b"intranet" in name_server.recv(512)
+        late = engine.out("run", "-d", "busybox", "sleep", "1000")
+        engine.cli("network", "connect", "own", late)
+        engine.cli("exec", "-d", late, "nslookup", "late.example")
+        assert any(b"late" in name_server.recv(512) for _ in range(50))
         dockerfile = b"FROM busybox\nRUN timeout 2 nslookup packages.example || true"
         engine.request("POST", "/build?networkmode=own", layer_of({"Dockerfile": dockerfile}))
         assert any(b"packages" in name_server.recv(512) for _ in range(50))

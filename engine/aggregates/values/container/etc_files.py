@@ -71,6 +71,11 @@ class NameServers(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True)
     addresses: tuple[str, ...] = ()
     is_fallback: bool = False
 
+    @property
+    def are_public(self) -> bool:
+        """Whether they are the public servers that stand in for a host without any."""
+        return self.is_fallback and set(self.addresses) <= set(_public_servers(ipv6=True))
+
 
 def choose_name_servers(
     of_host: Sequence[str], *, own: Collection[str], current: Sequence[str], reaches_loopback: bool, ipv6: bool

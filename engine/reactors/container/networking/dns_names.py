@@ -139,7 +139,8 @@ class DnsNames:
         own = {address for endpoint in endpoints for address in endpoint.addresses}
         own |= await self._host_addresses_served_by(state)
         current = state.name_servers.addresses if state.pid and state.name_servers else ()
-        if not of_host and not current and self.is_served(state, endpoints):
+        has_own_servers = current and state.name_servers and not state.name_servers.are_public
+        if not (of_host or has_own_servers) and self.is_served(state, endpoints):
             of_host = tuple(server for server in LOOPBACK_SERVERS if server not in own)
         return choose_name_servers(
             of_host,
