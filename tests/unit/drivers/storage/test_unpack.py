@@ -257,8 +257,8 @@ def test_a_default_acl_does_not_change_the_modes_of_a_layers_files(tmp_path: Pat
         errors="surrogateescape"
     )
     restricted = {**DIR, "pax_headers": {"SCHILY.xattr.system.posix_acl_default": only_owner}}
-    entries = ("./", restricted), ("bin/sh", {"mode": 0o755}), ("srv", restricted), ("srv/page", {"mode": 0o644})
+    entries = ("./", restricted), ("bin/sh", {"mode": 0o755}), ("srv", restricted), ("srv/a/page", {"mode": 0o644})
     unpack(archive(*((name, dict(more)) for name, more in entries)), tmp_path)
-    modes = [stat.S_IMODE((tmp_path / name).stat().st_mode) for name in ("bin", "bin/sh", "srv/page")]
-    assert modes == [0o755, 0o755, 0o644]
+    modes = [stat.S_IMODE((tmp_path / name).stat().st_mode) for name in ("bin", "bin/sh", "srv/a", "srv/a/page")]
+    assert modes == [0o755, 0o755, 0o755, 0o644]
     assert ["system.posix_acl_default" in os.listxattr(tmp_path / name) for name in (".", "srv")] == [False, True]

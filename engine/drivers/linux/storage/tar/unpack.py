@@ -395,6 +395,8 @@ class Unpacker:
         else:
             if self._rules.layer:
                 self.implied[parent] = b""
+                if self._has_default_acl:
+                    _undo_inheritance(directory, base)
             elif os.fstat(directory).st_mode & stat.S_ISGID:
                 _undo_inheritance(directory, base)
         return openat2(self._root_fd, path, _PATH_DIR, resolve=self._resolve)
@@ -437,7 +439,7 @@ def _hidden(parent: bytes, base: bytes) -> bytes:
 
 
 def _undo_inheritance(directory: int, name: bytes) -> None:
-    """Give an implied directory the group and the mode that it gets outside a setgid directory, as moby does."""
+    """Give an implied directory the group and the mode that it gets elsewhere, as moby does."""
     fd = os.open(name, os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW | os.O_CLOEXEC, dir_fd=directory)
     try:
         os.fchown(fd, -1, os.getegid())
