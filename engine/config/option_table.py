@@ -320,7 +320,7 @@ OPTIONS: tuple[Option, ...] = (
         in_file_only=True,
         only=_enables_no_extension,
         accepted="`disable` and `configs`",
-        otherwise="it runs no extensions, so `enable` and `dirs` must be empty",
+        otherwise="it runs no extensions, so all keys other than `disable` and `configs` must be empty",
     ),
     _refuse("firewall-backend", Kind.TEXT, "nftables", "the rules are written with nftables", also=("",)),
     _option(
