@@ -16,7 +16,7 @@ from engine.aggregates.values.ids import Digest
 from engine.builder.documents.frontend_results import platform_warning
 from engine.builder.progress import VertexTransfer
 from engine.builder.server.bridge import SERVICE, status_of
-from engine.builder.server.statuses import status_response
+from engine.builder.server.statuses import SOURCE_DETAIL, STEP_DETAIL, status_response
 from engine.formats.dockerfile.steps import Output, assemble
 from engine.formats.llb import operations as op
 from engine.formats.llb.graph import Location, Position, Range, SourceFile, to_definition
@@ -123,7 +123,9 @@ async def test_an_error_has_all_positions_of_its_step(engine: Engine) -> None:
     async with building(engine) as frontend:
         with pytest.raises(grpc.Status) as raised:
             await frontend.call("Solve", pb.BridgeSolveRequest(definition=to_definition(graph), evaluate=True))
-    second, first = (json.loads(detail.value) for detail in decode(raised.value.details, pb.Failure).details)
+    details = decode(raised.value.details, pb.Failure).details
+    assert [detail.type_url for detail in details] == [SOURCE_DETAIL, SOURCE_DETAIL, STEP_DETAIL]
+    second, first = (json.loads(detail.value) for detail in details[:2])
     assert (first["info"]["filename"], first["ranges"][0]["start"]) == ("first", {"line": 7})
     assert (second["info"]["filename"], len(second["info"]["definition"]["def"])) == ("second", 2)
 
