@@ -8,16 +8,19 @@ Does not know: elections and log entries (engine/raft), connections between mana
 |---------------------------------------------------|----------------------------------------------------------------|
 | was not proposed, or another entry took its place | the next leader decides it again                               |
 | was proposed, and its entry is committed          | returns when the entry is applied here                         |
+| was sent to a leader whose reply did not arrive   | is found in the log by its id, or sent again                   |
 | was proposed, and this manager is disconnected    | waits until its deadline; then the outcome is unknown          |
 """
 
 import contextlib
 from collections.abc import AsyncIterator, Callable, Iterator, Sequence
+from functools import partial
 from pathlib import Path
 from typing import Any, Protocol, cast
 
 import msgspec
 import trio
+from msgspec.structs import replace
 
 from engine.aggregates.decider import Cause, Command, Decider, Event, Recorded
 from engine.eventlog.write.application import Application, Committed, LogOptions, LogStorage
@@ -25,18 +28,22 @@ from engine.eventlog.write.committer import Committer
 from engine.eventlog.write.log_file import LogFile
 from engine.eventlog.write.recorder import LogRecorder
 from engine.lib.clock import Clock
+from engine.lib.concurrency.bulkhead import Bulkhead
 from engine.lib.errors import DriverError, ErrorKind, Reason, Rejected
 from engine.projections.base import Projection
 from engine.raft.core.messages import NOBODY, Change, ChangeKind, PeerID
 from engine.raft.core.ready import Options
 from engine.raft.node import Node, NotLeaderError, OutcomeUnknownError
 from engine.raft.notices import LazyNotices
+from engine.raft.replies import Replies
 from engine.raft.snapshots import Compaction, Piece, PieceRequest, Snapshots
 from engine.raft.storage import ClusterRecorder
 from engine.raft.transport import Transport
 
 CALL_S = 20.0
-"""How long a call waits for a leader and a majority."""
+"""The least time that a call waits for a leader and a majority."""
+ELECTION_S = 4.0
+"""Enough for an election and a second attempt, once the former leader is given up."""
 
 RETRY_S = 0.1
 GRACE_S = 1.0
@@ -93,6 +100,8 @@ class Member(msgspec.Struct, frozen=True, kw_only=True):
         bootstrap: Create a new cluster if the directory has none.
         compaction: Returns the current settings.
         rules: Checked when this manager leads.
+        silence_s: Returns how long a leader may be silent before it is replaced.
+        may_repeat: Returns whether all managers recognise a change that is sent twice.
     """
 
     id: PeerID
@@ -103,14 +112,22 @@ class Member(msgspec.Struct, frozen=True, kw_only=True):
     options: Options = Options()
     compaction: Callable[[], Compaction] = Compaction
     rules: Rules | None = None
+    silence_s: Callable[[], float] = lambda: 0.0
+    may_repeat: Callable[[], bool] = lambda: True
 
 
 class _Request(msgspec.Struct, frozen=True, array_like=True):
-    """Commands with their names, or the request for a piece of a segment."""
+    """Commands with their names, or the request for a piece of a segment.
+
+    Attributes:
+        cause: It has the change's id.
+        term: The only term in which the commands may be decided; None from a manager that never repeats a change.
+    """
 
     commands: tuple[tuple[str, msgspec.Raw], ...]
     cause: Cause
     piece: PieceRequest | None = None
+    term: int | None = None
 
 
 class _Reply(msgspec.Struct, frozen=True, array_like=True):
@@ -129,10 +146,18 @@ class _Reply(msgspec.Struct, frozen=True, array_like=True):
     kind: ErrorKind | None = None
     leads: bool = True
     piece: Piece | None = None
+    is_unknown: bool = False
 
 
+_UNKNOWN = _Reply(refusal=OutcomeUnknownError().message, kind=ErrorKind.UNAVAILABLE, is_unknown=True)
 _REQUEST = msgspec.msgpack.Decoder(_Request)
 _REPLY = msgspec.msgpack.Decoder(_Reply)
+_bugs = Bulkhead("a change of another manager")
+
+
+def _with_id(cause: Cause, number: int) -> Cause:
+    """Return the cause with the id of a change, by which its events can be found in the log."""
+    return replace(cause, causation=f"{cause.causation} (change {number:012x})".lstrip())
 
 
 class ClusterLog:
@@ -173,6 +198,7 @@ class ClusterLog:
         """The application, for reading: `state`, `pump`, `read`. Execute commands with this class's `execute`."""
         self.node: Node  # set when the log is opened
         """The Raft node, for the transport: `receive` and `lost`."""
+        self._replies: Replies[_Reply]  # set by `running`
 
     def _make_node(self, recorder: LogRecorder, file: LogFile) -> Committer:
         assert isinstance(recorder, ClusterRecorder)
@@ -185,6 +211,7 @@ class ClusterLog:
             self._transport,
             self.application,
             draw=self._me.draw,
+            silence_s=self._me.silence_s,
             options=self._me.options,
         )
         self._snapshots = Snapshots(self.node, recorder, file, self._fetch_piece, self._me.compaction)
@@ -195,6 +222,7 @@ class ClusterLog:
         """Take part in the cluster until the block is left. Raises DriverError if the log cannot be used."""
         async with self.application.running():
             async with trio.open_nursery() as nursery:
+                self._replies = Replies(nursery, is_final=lambda reply: reply.leads)
                 nursery.start_soon(self.node.run, name="raft node")
                 nursery.start_soon(self._transport.run, name="raft notices")
                 nursery.start_soon(self._snapshots.run, name="raft snapshots")
@@ -214,10 +242,19 @@ class ClusterLog:
                     busy = bool(self._calls)
                     await trio.sleep(DRAIN_S)
 
+    @property
+    def failover_s(self) -> float:
+        """The time in which a majority replaces a leader that has fallen silent."""
+        return self._me.silence_s() + ELECTION_S
+
+    @property
+    def _call_s(self) -> float:
+        return max(CALL_S, self.failover_s + ELECTION_S)
+
     @contextlib.contextmanager
     def _deadline(self) -> Iterator[None]:
-        """Leave the block after CALL_S, or when this manager stops."""
-        with trio.move_on_after(CALL_S) as scope:
+        """Leave the block when a call has waited long enough, or when this manager stops."""
+        with trio.move_on_after(self._call_s) as scope:
             self._calls[scope] = None
             try:
                 yield
@@ -239,28 +276,52 @@ class ClusterLog:
         Raises:
             Rejected: A rule refuses a command.
             NotLeaderError: `term` has ended.
-            OutcomeUnknownError: The commands may or may not take effect.
+            OutcomeUnknownError: This manager has lost the majority, and the commands may or may not take effect.
             DriverError: UNAVAILABLE, if there is no leader for 20 s. Nothing was appended.
         """
+        node = self.node
+        after = self.application.position
+        identified = _with_id(cause, self._me.draw(1 << 48))
         proposed = False
+        unanswered_term = 0  # the term whose leader may have the change
         with self._deadline():
             while not self._stopped:
-                changed = self.node.changed
+                changed = node.changed
+                if 0 < unanswered_term < node.term:
+                    if committed := await self._find(identified, after):
+                        return committed
+                    unanswered_term = 0
+                asked_in = node.term
                 try:
-                    if self.node.may_decide or term is not None:
+                    if node.may_decide or term is not None:
                         proposed = True
                         return await self._execute_here(commands, cause, term)
-                    if self.node.leader not in (NOBODY, self.id):
+                    if node.leader not in (NOBODY, self.id):
                         proposed = True
-                        return await self._execute_on_leader(self.node.leader, commands, cause)
+                        if committed := await self._execute_on_leader(commands, identified):
+                            return committed
+                        if not self._me.may_repeat():
+                            break
+                        unanswered_term = asked_in
                 except NotLeaderError:
                     if term is not None:
                         raise
-                    proposed = False
+                proposed = False
                 with trio.move_on_after(RETRY_S):
                     await changed.wait()
-        message = STOPPED if self._stopped else NO_LEADER
-        raise OutcomeUnknownError if proposed else DriverError("change the swarm", message, kind=ErrorKind.UNAVAILABLE)
+        if proposed or unanswered_term:
+            raise OutcomeUnknownError
+        raise DriverError("change the swarm", STOPPED if self._stopped else NO_LEADER, kind=ErrorKind.UNAVAILABLE)
+
+    async def _find(self, identified: Cause, after: int) -> Committed | None:
+        """Return the events of a change that was sent in an earlier term; None if it will never be applied.
+
+        A leader confirms a read only when it has committed an entry of its own term, which settles all earlier ones.
+        """
+        await self.node.read_index()
+        events = await self._wait_until_applied(after + 1, self.application.position)
+        recorded = tuple(event for event in events if event.cause == identified)
+        return Committed(recorded=recorded, position=recorded[-1].position) if recorded else None
 
     async def _execute_here(self, commands: Sequence[Command], cause: Cause, term: int | None) -> Committed:
         decided_in = self.node.term
@@ -291,11 +352,14 @@ class ClusterLog:
         if refusal is not None:
             raise refusal
 
-    async def _execute_on_leader(self, leader: PeerID, commands: Sequence[Command], cause: Cause) -> Committed:
+    async def _execute_on_leader(self, commands: Sequence[Command], cause: Cause) -> Committed | None:
+        """Send commands to the leader. Return None if their outcome is unknown."""
         named = tuple(
             (self._names[type(command)], msgspec.Raw(msgspec.msgpack.encode(command))) for command in commands
         )
-        reply = await self._forward(leader, _Request(named, cause))
+        reply = await self._forward(self.node.leader, _Request(named, cause, term=self.node.term))
+        if reply.is_unknown:
+            return None
         if not reply.leads:
             raise NotLeaderError("change the swarm", reply.refusal, retriable=True)
         if reply.reason is not None:
@@ -308,15 +372,16 @@ class ClusterLog:
     async def _forward(self, leader: PeerID, request: _Request) -> _Reply:
         """Return the leader's reply.
 
+        The outcome is unknown if the connection fails, or a later term has had a leader for a second. A connection to a
+        machine without power does not fail by itself.
+
         Raises:
             NotLeaderError: The request was not delivered.
-            OutcomeUnknownError: The connection failed, or another manager has led for a second. A connection to a
-                machine without power does not fail by itself.
         """
-        outcome: _Reply | DriverError = OutcomeUnknownError()
+        outcome: _Reply | DriverError = _UNKNOWN
 
         async def watch() -> None:
-            while self.node.leader in (leader, NOBODY):
+            while self.node.term == request.term or self.node.leader == NOBODY:
                 await self.node.changed.wait()
             await trio.sleep(GRACE_S)
             nursery.cancel_scope.cancel()
@@ -350,7 +415,7 @@ class ClusterLog:
     async def _wait_until_applied(self, first: int, last: int) -> tuple[Recorded, ...]:
         """Return these events when they are in this manager's projections."""
         applied: list[Recorded] = []
-        if not last:
+        if last < max(first, 1):
             return ()
         async with contextlib.aclosing(cast(Any, self.application.pump.subscribe(first - 1))) as events:
             async for recorded in events:
@@ -369,20 +434,28 @@ class ClusterLog:
             message = f"the leader runs another version, which does not support {unknown[0]}: upgrade all managers"
             return msgspec.msgpack.encode(_Reply(refusal=message, kind=ErrorKind.NOT_IMPLEMENTED))
         commands = [msgspec.msgpack.decode(raw, type=self._types[name]) for name, raw in decoded.commands]
-        reply = _Reply(refusal=OutcomeUnknownError().message, kind=ErrorKind.UNAVAILABLE)
-        with self._deadline():
-            reply = await self._reply(commands, decoded.cause)
-        return msgspec.msgpack.encode(reply)
+        decide = partial(self._reply_in_time, commands, decoded.cause, decoded.term)
+        if decoded.term is None or self._stopped:
+            return msgspec.msgpack.encode(await decide())
+        return msgspec.msgpack.encode(await self._replies.get((decoded.cause, decoded.term), decide))
 
-    async def _reply(self, commands: Sequence[Command], cause: Cause) -> _Reply:
+    async def _reply_in_time(self, commands: Sequence[Command], cause: Cause, term: int | None) -> _Reply:
+        # A bug must not end the nursery of the whole log.
+        with self._deadline(), _bugs.contain():
+            return await self._reply(commands, cause, term)
+        return _UNKNOWN
+
+    async def _reply(self, commands: Sequence[Command], cause: Cause, term: int | None) -> _Reply:
         while self.leader == self.id and not self.node.may_decide:  # just elected
             await self.node.changed.wait()
         try:
-            committed = await self._execute_here(commands, cause, None)
+            committed = await self._execute_here(commands, cause, term)
         except Rejected as rejection:
             return _Reply(refusal=rejection.message, reason=rejection.reason)
         except NotLeaderError as error:
             return _Reply(leads=False, refusal=error.message)
+        except OutcomeUnknownError:
+            return _UNKNOWN
         except DriverError as error:
             return _Reply(refusal=error.message, kind=error.kind)
         self._transport.flush()
@@ -403,7 +476,7 @@ class ClusterLog:
         Raises:
             DriverError: UNAVAILABLE, if the swarm has no leader for 20 s.
         """
-        with trio.move_on_after(CALL_S):
+        with trio.move_on_after(self._call_s):
             await self.node.read_index()
             return
         raise DriverError("read the swarm's state", NO_LEADER, kind=ErrorKind.UNAVAILABLE)

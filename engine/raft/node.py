@@ -123,6 +123,7 @@ class Node:
     Args:
         recorder: An open recorder, with or without a history.
         draw: Returns a random number below its argument.
+        silence_s: Returns how long a leader may be silent before it is replaced.
     """
 
     def __init__(
@@ -134,6 +135,7 @@ class Node:
         state: State,
         *,
         draw: Callable[[int], int],
+        silence_s: Callable[[], float],
         options: Options = Options(),  # noqa: B008 - a frozen value
     ) -> None:
         self.id = me
@@ -146,6 +148,7 @@ class Node:
             me, recorder.log(), recorder.configuration(), draw=draw, hard_state=self._hard_state, options=options
         )
         self._options = options
+        self._silence_s = silence_s
         self._written_commit = self._hard_state.commit
         self._quiet_ticks = 0
         self._answered_at: dict[PeerID, float] = {}
@@ -271,6 +274,11 @@ class Node:
         Waits for a leader; the caller sets the deadline.
         """
         await self._reads.wait()
+
+    @property
+    def unconfirmed_s(self) -> float:
+        """How long reads have waited in vain for a majority. Time in which this process was frozen does not count."""
+        return self._reads.waited_ticks * TICK_S
 
     def _request_read_index(self, key: int) -> None:
         self._raft.read_index(key)
@@ -437,6 +445,7 @@ class Node:
     async def _tick_forever(self) -> None:
         while True:
             await trio.sleep(TICK_S)
+            self._raft.patience_ticks = max(0, round(self._silence_s() / TICK_S) - self._options.election_ticks)
             self._raft.tick()
             self._quiet_ticks += 1
             self._reads.tick()

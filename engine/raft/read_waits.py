@@ -22,6 +22,8 @@ class ReadWaits:
         self._request = request
         self._key = first_key
         self._ticks = 0
+        self.waited_ticks = 0
+        """How long the oldest request has waited, also if its callers have given up."""
         self._index: int | None = None
         self._current_batch: trio.Event | None = None
         self._next_batch: trio.Event | None = None
@@ -36,6 +38,7 @@ class ReadWaits:
 
     def tick(self) -> None:
         self._ticks += 1
+        self.waited_ticks += self._current_batch is not None
         if self._ticks >= READ_TICKS:
             self.repeat()
 
@@ -52,6 +55,7 @@ class ReadWaits:
         if self._index is not None and self._index <= applied:
             self._current_batch.set()
             self._current_batch = None
+            self.waited_ticks = 0
             self._start_next_batch()
 
     def _start_next_batch(self) -> None:

@@ -91,7 +91,10 @@ class Raft:
         self.transferee = NOBODY
         """The member to which the leader transfers leadership."""
         self.election_timeout = 0
-        self._election_elapsed = self._heartbeat_elapsed = 0
+        self.patience_ticks = 0
+        """How much longer than an election timeout a known leader, or a leader's majority, may be silent. Elections
+        without a known leader keep the short timeout."""
+        self._election_elapsed = self._heartbeat_elapsed = self._quorum_elapsed = 0
         self._votes: dict[PeerID, bool] = {}
         self._pending_change = 0  # the index of the last membership change, which may not be applied yet
         self._needed_without_vote = False
@@ -145,7 +148,7 @@ class Raft:
         """Advance the time by one tick."""
         self._election_elapsed += 1
         if not self.leads:
-            if self._may_campaign and self._election_elapsed >= self.election_timeout:
+            if self._may_campaign and self._election_elapsed >= self.election_timeout + self._leaders_grace:
                 self._election_elapsed = 0
                 self.campaign()
             return
@@ -156,12 +159,23 @@ class Raft:
             if self._needed_without_vote and not self._is_voter:
                 self._become_follower(self.term, NOBODY)  # by now the others know
             elif self.options.check_quorum:
-                if not self.members.heard_majority():
-                    self._become_follower(self.term, NOBODY)
-                self.members.forget_heard()
+                self._check_quorum()
         if self.leads and self._heartbeat_elapsed >= self.options.heartbeat_ticks:
             self._heartbeat_elapsed = 0
             self.members.send_heartbeats(self._reads.round)
+
+    @property
+    def _leaders_grace(self) -> int:
+        return self.patience_ticks if self.leader else 0
+
+    def _check_quorum(self) -> None:
+        self._quorum_elapsed = (
+            0 if self.members.heard_majority() else self._quorum_elapsed + self.options.election_ticks
+        )
+        if self._quorum_elapsed > self.patience_ticks:
+            self._become_follower(self.term, NOBODY)
+        if not self._quorum_elapsed:
+            self.members.forget_heard()
 
     def campaign(self, *, transfer: bool = False) -> None:
         """Start an election, if this member may."""
@@ -308,7 +322,7 @@ class Raft:
             self.term = term
             self.vote = NOBODY
         self.leader = self.transferee = NOBODY
-        self._election_elapsed = self._heartbeat_elapsed = self._pending_change = 0
+        self._election_elapsed = self._heartbeat_elapsed = self._quorum_elapsed = self._pending_change = 0
         self.election_timeout = self.options.election_ticks + self._draw(self.options.election_ticks)
         self._votes = {}
         self._reads = Reads()
@@ -427,7 +441,7 @@ class Raft:
     def _take_newer_term(self, message: AnyMessage) -> bool:
         """Return whether the message must be processed."""
         if isinstance(message, VoteRequest):
-            hears_leader = self.leader and self._election_elapsed < self.options.election_ticks
+            hears_leader = self.leader and self._election_elapsed < self.options.election_ticks + self.patience_ticks
             if self.options.check_quorum and hears_leader and not message.transfer:
                 return False
             if message.pre:

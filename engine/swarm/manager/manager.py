@@ -233,9 +233,10 @@ class Manager:
         return await self.replica.refresh()
 
     async def refresh_for_client(self) -> bool:
-        """Like `refresh`, but try again while this manager has only just started and knows of no `exclusion`."""
+        """Like `refresh`, but wait out this manager's start and one election, unless it knows of an `exclusion`."""
         while not await self.refresh():
-            if self.exclusion or trio.current_time() >= self._started_at + STARTUP_S:
+            has_started = trio.current_time() >= self._started_at + STARTUP_S
+            if self.exclusion or (has_started and self.log.node.unconfirmed_s >= self.log.failover_s):
                 return False
         return True
 

@@ -12,7 +12,7 @@ from engine.aggregates.swarm.cluster import SwarmState
 from engine.aggregates.swarm.membership import MembershipState
 from engine.aggregates.swarm.node import NodeState
 from engine.aggregates.swarm_catalog import SWARM_DECIDERS
-from engine.aggregates.values.swarm.cluster import SwarmSpec
+from engine.aggregates.values.swarm.cluster import ELECTION_TICK_MAX, REPEATS_CHANGES_SINCE, SwarmSpec
 from engine.eventlog.pump import log_grows
 from engine.eventlog.store import StateStore
 from engine.eventlog.write.application import Committed
@@ -91,14 +91,23 @@ class Replica:
                 bootstrap=is_new_swarm,
                 compaction=self._compaction,
                 rules=self.rules,
+                silence_s=self._silence_s,
+                may_repeat=lambda: self.views.protocol >= REPEATS_CHANGES_SINCE,
             ),
             deciders=SWARM_DECIDERS,
             clock=store.clock,
             projections=(*self.views.all(), self.member_history),
         )
 
+    @property
+    def _spec(self) -> SwarmSpec:
+        return self.views.swarm.spec if self.views.swarm is not None else SwarmSpec()
+
+    def _silence_s(self) -> float:
+        return max(1, min(self._spec.election_tick or SwarmSpec().election_tick, ELECTION_TICK_MAX))
+
     def _compaction(self) -> Compaction:
-        spec = self.views.swarm.spec if self.views.swarm is not None else SwarmSpec()
+        spec = self._spec
         events = spec.snapshot_interval or SwarmSpec().snapshot_interval
         return Compaction(segment_events=events, kept_entries=spec.slow_follower_entries)
 

@@ -3,9 +3,13 @@
 import contextlib
 import json
 import shutil
+import signal
 import socket
 import subprocess
+import threading
+import time
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import pytest
@@ -97,6 +101,41 @@ def test_the_swarm_keeps_working_after_its_leader_is_killed(managers: Hosts) -> 
     assert secrets(old) == ["after", "before"]
     old.wait_for(lambda: managers.leader(old) in others)
     old.wait_for(lambda: node_id(new) in old.replay("log", "--json", "-n", "1", "--name", "cluster.led").stdout)
+
+
+@pytest.mark.long
+def test_ten_pauses_and_ten_kills_of_the_leader_fail_no_change(managers: Hosts) -> None:
+    """Clients of the followers write all the time. One pause is long enough for an election."""
+    names: list[str] = []
+
+    def write(engine: Engine, prefix: str, done: threading.Event) -> None:
+        for number in range(1000):
+            engine.cli("secret", "create", f"{prefix}-{number}", "-", data="x")
+            names.append(f"{prefix}-{number}")
+            if done.is_set():
+                return
+
+    for turn, pause_s in enumerate((*[3] * 9, 13, *[0] * 10)):
+        leader, done, before = managers.leader(), threading.Event(), len(names)
+        with ThreadPoolExecutor() as pool:
+            followers = [engine for engine in managers.engines if engine is not leader] * 2
+            writers = [pool.submit(write, engine, f"{turn}-{index}", done) for index, engine in enumerate(followers)]
+            try:
+                leader.wait_for(lambda before=before: len(names) >= before + 4)
+                if pause_s:
+                    leader.process.send_signal(signal.SIGSTOP)
+                    time.sleep(pause_s)
+                    leader.process.send_signal(signal.SIGCONT)
+                else:
+                    leader.kill()
+            finally:
+                done.set()
+        for writer in writers:
+            writer.result()
+        if not pause_s:
+            leader.start()
+        leader.wait_for(lambda leader=leader: len(nodes(leader)) == 3)
+    assert [secrets(engine) for engine in managers.engines] == [sorted(names)] * 3
 
 
 @pytest.mark.long

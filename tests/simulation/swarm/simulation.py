@@ -22,7 +22,7 @@ from tests.simulation.lives import Complaints, EngineGoneError
 from tests.simulation.simulation import Outcome, Steps
 from tests.simulation.swarm.clients import Clients
 from tests.simulation.swarm.hosts import CURRENT, Host
-from tests.simulation.swarm.swarm import Refused, Swarm, must, simulated_swarm
+from tests.simulation.swarm.swarm import ELECTION_TICKS, Refused, Swarm, must, simulated_swarm, spec_with
 from tests.simulation.watchdog import free_the_stuck
 
 STUCK_S = 400.0
@@ -74,7 +74,8 @@ class SwarmSimulation:
         for host in swarm.hosts:
             host.clock.set_by_ns = random.choice((0, 0, 1, 1700, -1700)) * 10**9
             host.clock.drift = host.clock.set_by_ns / 10**15
-        await swarm.init(managers, workers, AutoLockManagers=random.random() < 0.1)
+        spec = spec_with(random.choice(ELECTION_TICKS))
+        await swarm.init(managers, workers, Spec=spec, AutoLockManagers=random.random() < 0.1)
         self._unlock_key = (await must(swarm.hosts[0], "GET", "/swarm/unlockkey"))["UnlockKey"]
         await self._clients.begin(swarm.hosts[0])
         self._log(f"{managers} managers and {workers} workers")

@@ -17,7 +17,16 @@ from tests.simulation.simulation import determined
 from tests.simulation.swarm.hosts import Host, on_hosts
 
 SETTLE_S_MAX = 90.0
-SPEC = {"Raft": {"SnapshotInterval": 16, "LogEntriesForSlowFollowers": 1}, "Dispatcher": {"HeartbeatPeriod": 2 * 10**9}}
+
+
+def spec_with(election_tick: int) -> dict[str, Any]:
+    raft = {"SnapshotInterval": 16, "LogEntriesForSlowFollowers": 1, "ElectionTick": election_tick}
+    return {"Raft": raft, "Dispatcher": {"HeartbeatPeriod": 2 * 10**9}}
+
+
+SPEC = spec_with(election_tick=1)
+ELECTION_TICKS = (1, 1, 3, 10)
+"""For random runs. Most of their faults last only seconds, and should cause elections."""
 
 
 class Refused(Exception):  # noqa: N818

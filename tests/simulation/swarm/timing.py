@@ -20,7 +20,7 @@ from tests.simulation.lives import IMAGE, Complaints
 from tests.simulation.machine import Behaviour
 from tests.simulation.simulation import Outcome, Steps
 from tests.simulation.swarm.hosts import CURRENT, Host
-from tests.simulation.swarm.swarm import Swarm, must, simulated_swarm
+from tests.simulation.swarm.swarm import Swarm, must, simulated_swarm, spec_with
 from tests.simulation.watchdog import free_the_stuck
 
 MANAGERS, WORKERS = 3, 2
@@ -57,7 +57,7 @@ class TimingSimulation:
                 for host in self._swarm.hosts:
                     host.clock.drift = random.uniform(-DRIFT_MAX, DRIFT_MAX)
                     self._set_clock(host)
-                await self._swarm.init(MANAGERS, WORKERS)
+                await self._swarm.init(MANAGERS, WORKERS, Spec=spec_with(random.choice((1, 10))))
                 await self._swarm.wait_until_settled()
                 if random.random() < 0.5:
                     nursery.start_soon(self._jump_clocks)

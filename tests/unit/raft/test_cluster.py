@@ -151,15 +151,59 @@ async def test_a_full_disk_silences_one_manager_and_not_the_cluster(tmp_path: Pa
         limit_pages(full.log.application, full=True)
         other = next(manager for manager in net.up.values() if manager is not full)
         started_at = trio.current_time()
-        with pytest.raises(OutcomeUnknownError):
-            await other.log.execute(Add(name="b", amount=500), cause=CAUSE)
+        await other.log.execute(Add(name="b", amount=500), cause=CAUSE)
         assert trio.current_time() - started_at < 4
         for _ in range(40):
             await other.log.execute(Add(name="a", amount=50), cause=CAUSE)
         assert (await net.leader()) is not full
         limit_pages(full.log.application, full=False)
         await net.settle()
-        assert full.log.application.state(COUNTER, "a").total == 2000
+        assert full.totals.totals == {"a": 2000, "b": 500}
+
+
+@pytest.mark.parametrize("fate", ["lives", "dies before it decides", "dies after its commit"])
+async def test_a_change_whose_reply_is_lost_is_applied_once(tmp_path: Path, autojump_clock: object, fate: str) -> None:
+    async with network(tmp_path) as net:
+        await net.found(3)
+        leader = await net.leader()
+        follower = next(manager for manager in net.up.values() if manager is not leader)
+        await net.settle()
+        call = follower.wire.call
+
+        async def lose_the_reply(manager: PeerID, request: bytes) -> bytes:
+            follower.wire.call = call
+            if fate != "dies before it decides":
+                await call(manager, request)
+            if fate != "lives":
+                net.kill(manager)
+            raise DriverError("call the leader", "the connection was lost")
+
+        follower.wire.call = lose_the_reply
+        committed = await follower.log.execute(Add(name="a", amount=2), cause=CAUSE)
+        await net.settle()
+        assert [recorded.position for recorded in committed.recorded] == [1, 2]
+        assert follower.totals.totals == {"a": 2}
+
+
+async def test_a_delayed_change_is_not_decided_in_a_later_term(tmp_path: Path, autojump_clock: object) -> None:
+    async with network(tmp_path) as net:
+        await net.found(3)
+        leader = await net.leader()
+        follower = next(manager for manager in net.up.values() if manager is not leader)
+        await net.settle()
+        call, delayed = follower.wire.call, []
+
+        async def delay(manager: PeerID, request: bytes) -> bytes:
+            follower.wire.call = call
+            delayed.append(request)
+            net.kill(manager)
+            raise DriverError("call the leader", "the connection was lost")
+
+        follower.wire.call = delay
+        await follower.log.execute(Add(name="a"), cause=CAUSE)
+        await (await net.leader()).log.answer(delayed[0])
+        await net.settle()
+        assert follower.totals.totals == {"a": 1}
 
 
 async def test_a_group_takes_no_more_calls_when_it_is_large(tmp_path: Path, autojump_clock: object) -> None:

@@ -27,8 +27,11 @@ Raise it with each release that adds an event, a message or a meaning which olde
 """
 ENCRYPTS_ARGUMENTS_SINCE = 3
 """An older manager would start a service's tasks with the placeholders."""
+REPEATS_CHANGES_SINCE = 3
+"""An older leader would decide a repeated change again."""
 OLDEST_PROTOCOL = 2
 """The oldest version that this engine works with. An older swarm is raised to it, and an older node is refused."""
+ELECTION_TICK_MAX = 600
 ID_LENGTH = 25
 ID_BYTES = 16
 _DIGITS = "0123456789abcdefghijklmnopqrstuvwxyz"
@@ -138,13 +141,13 @@ class ExternalCA(msgspec.Struct, frozen=True, kw_only=True):
 class SwarmSpec(msgspec.Struct, frozen=True, kw_only=True):
     """The settings of a swarm. The defaults are those of a new swarm.
 
-    Of the Raft settings, only the two under Attributes have an effect. The others are only stored and shown by inspect.
-    The engine moves old events of the swarm's log into archived segments, and always keeps all of these. Its election
-    timeout is always ten ticks of 0.1 s.
+    Of the Raft settings, only those under Attributes have an effect. The others are only stored and shown by inspect.
+    The engine moves old events of the swarm's log into archived segments, and always keeps all of these.
 
     Attributes:
         snapshot_interval: The number of events in one archived segment.
         slow_follower_entries: How many of the newest entries are not archived.
+        election_tick: The seconds for which a leader may be silent before it is replaced.
     """
 
     labels: Mapping[str, str] = {}
@@ -168,6 +171,10 @@ class SwarmSpec(msgspec.Struct, frozen=True, kw_only=True):
             raise refused("InvalidArgument", "heartbeat time period cannot be a negative duration")
         if min(self.snapshot_interval, self.keep_old_snapshots, self.slow_follower_entries, self.force_rotate) < 0:
             raise refused("InvalidArgument", "the snapshot settings and ForceRotate cannot be negative")
+        if not 0 <= self.election_tick <= ELECTION_TICK_MAX:
+            raise refused(
+                "InvalidArgument", f"ElectionTick must be at most {ELECTION_TICK_MAX} seconds, and not negative"
+            )
 
 
 class ForkPoint(msgspec.Struct, frozen=True, kw_only=True):

@@ -4,6 +4,7 @@ from msgspec.structs import replace
 from quart import Blueprint, Response, after_this_request
 from quart.typing import ResponseTypes
 
+from engine.api.http import errors
 from engine.api.http.json_bodies import decode_body
 from engine.api.http.request import request
 from engine.api.http.responses import empty, json_response
@@ -18,6 +19,12 @@ from engine.planning.swarm.membership import Rotations
 
 STALE = '110 - "no majority of managers has confirmed this state"'
 """The header `Warning` of such a response (RFC 7234, 5.5.1)."""
+MAY_EXIST = (
+    "The swarm does not have a leader, so this manager cannot tell whether that object exists."
+    " Make sure more than half of the managers are online."
+)
+_OF_SWARM_OBJECTS = frozenset({"nodes", "secrets", "services"})
+"""The blueprints whose objects exist only in the swarm's log. They include those of configs and tasks."""
 
 
 def blueprint(swarm: SwarmAccess, config: DaemonConfig) -> Blueprint:
@@ -99,6 +106,9 @@ def mark_response_stale() -> None:
 
 
 async def _add_stale_warning(response: ResponseTypes) -> ResponseTypes:
+    # The object may have been created on the other side, and a client would take 404 for its removal.
+    if response.status_code == 404 and not _OF_SWARM_OBJECTS.isdisjoint(request.blueprints):
+        response = await errors.render(Rejected(Reason.UNAVAILABLE, MAY_EXIST))
     response.headers["Warning"] = STALE
     return response
 
