@@ -7,7 +7,7 @@ from typing import Any
 
 from engine.aggregates.catalog import ALL_DECIDERS, CLUSTER, CONFIG, GRANTS, NAME, NODE, SECRET
 from engine.aggregates.decider import Decider
-from engine.aggregates.swarm import network, service, task, volume
+from engine.aggregates.swarm import network, service, task, volume, volume_home
 
 CLUSTER_VOLUME = volume.DECIDER
 SERVICE = service.DECIDER
@@ -25,6 +25,7 @@ SWARM_DECIDERS: tuple[Decider[Any], ...] = (
     SERVICE,
     SWARM_NETWORK,
     TASK,
+    volume_home.DECIDER,
 )
 
 EVERY_DECIDER: tuple[Decider[Any], ...] = tuple(dict.fromkeys((*ALL_DECIDERS, *SWARM_DECIDERS)))

@@ -3,7 +3,7 @@
 from collections.abc import Callable, Mapping
 
 from engine.aggregates.decider import Event
-from engine.aggregates.swarm import cluster, membership, network, node, service, task, task_file, volume
+from engine.aggregates.swarm import cluster, membership, network, node, service, task, task_file, volume, volume_home
 from engine.aggregates.values.swarm.service import ServiceSpec
 from engine.lib.gocompat import regexp
 
@@ -48,6 +48,10 @@ def of_swarm(event: Event) -> str:
             return f"has version {event.protocol}, which all its nodes know"
         case cluster.ClusterUnlockKeyChanged():
             return "managers locked with a new key" if event.unlock_key else "managers no longer locked"
+        case volume_home.VolumeBound(home=home):
+            return f"{'keeps' if home.is_written else 'is going to keep'} {event.service} on node {home.node_id}"
+        case volume_home.VolumeReleased():
+            return f"released for {event.service}, because {event.reason}"
         case node.NodeAdmitted():
             return f"joined as a {event.spec.role.value}"
         case node.NodeUpdated(spec=spec):

@@ -36,6 +36,7 @@ from engine.planning.swarm.networks import NODE_NETWORKS
 from engine.planning.swarm.orchestration.draft import Freshness
 from engine.planning.swarm.references import resolved_spec
 from engine.planning.swarm.specs import checked_spec
+from engine.planning.swarm.volume_homes import binding_warnings, check_labels, split_releases
 from engine.reactors.image.registry_queries import RegistryQueries
 
 DESIRED_STATES = frozenset({"new", "accepted", *(phase.value for phase in Phase)})
@@ -111,6 +112,7 @@ class ServiceOperations:
         spec = self._checked(replace(spec, name=spec.name or random_names.generate(entropy.below)))
         spec = await self._with_digest(spec, registry)
         service_id = ServiceID(new_id(entropy.token(ID_BYTES)))
+        self.warnings += binding_warnings(self._views, spec, service_id)
         revision = self._encrypted_revision(spec, registry.credentials)
         await self.manager.execute(
             ReserveName(kind=NameKind.SERVICE, name=spec.name, owner=service_id),
@@ -143,11 +145,18 @@ class ServiceOperations:
             cause: Who updates the service.
         """
         now_ns = self._store.clock.now_ns()
+        spec, releases = split_releases(self._views, spec)
         spec = await self._with_digest(self._checked(spec, service.id), registry)
+        self.warnings += binding_warnings(self._views, spec, service.id)
+        self.warnings += (
+            f"The volume {release.volume} no longer keeps {release.service} on its node either."
+            for release in releases
+            if release.service != service.name
+        )
         revision = self._encrypted_revision(spec, registry.credentials, service.revisions.values())
         revision = replace(revision, auth=revision.auth or service.revisions[fallback_revision].auth)
         command = UpdateService(service_id=service.id, at=now_ns, version=version, revision=revision)
-        await self.manager.execute(command, cause=cause)
+        await self.manager.execute(command, *releases, cause=cause)
 
     async def roll_back(self, service: ServiceState, version: int, cause: Cause) -> None:
         """Return a service to its previous spec.
@@ -169,6 +178,7 @@ class ServiceOperations:
 
     def _checked(self, spec: ServiceSpec, service_id: str = "") -> ServiceSpec:
         spec = checked_spec(spec)
+        check_labels(spec)
         self.warnings += unknown_label_warnings(spec.container.labels, also_known=LABELS)
         swarm_networks = {*NODE_NETWORKS, *(network.name for network in self._views.networks)}
         for target in set(spec.network_ids) - swarm_networks:

@@ -24,6 +24,7 @@ def presentable(description: NodeDescription) -> NodeDescription:
         description,
         hostname=printable(description.hostname[:NAME_LENGTH_MAX]),
         engine_version=printable(description.engine_version[:NAME_LENGTH_MAX]),
+        engine_id=printable(description.engine_id[:NAME_LENGTH_MAX]),
         nano_cpus=min(description.nano_cpus, INT64_MAX),
         memory_bytes=min(description.memory_bytes, INT64_MAX),
         generic_resources={kind: min(amount, INT64_MAX) for kind, amount in description.generic_resources.items()},

@@ -54,7 +54,10 @@ class TaskTemplates:
     def cluster_mounts(self) -> tuple[Mount, ...]:
         """Return the mounts of cluster volumes, with their sources filled in."""
         mounts = (mount for mount in self._spec.container.mounts if mount.type == "cluster")
-        return tuple(replace(mount, source=self._name(mount.source, "mount source")) for mount in mounts)
+        return tuple(replace(mount, source=self.volume_name(mount)) for mount in mounts)
+
+    def volume_name(self, mount: Mount) -> str:
+        return self._name(mount.source, "mount source")
 
     def hostname(self) -> str:
         return self._name(self._spec.container.hostname, "hostname")

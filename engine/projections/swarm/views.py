@@ -12,7 +12,7 @@ import msgspec
 from engine.aggregates.decider import Decider
 from engine.aggregates.network import grants
 from engine.aggregates.network.grants import GrantsState
-from engine.aggregates.swarm import cluster, config, network, node, secret, service
+from engine.aggregates.swarm import cluster, config, network, node, secret, service, volume_home
 from engine.aggregates.swarm import volume as cluster_volume
 from engine.aggregates.swarm.cluster import SwarmState
 from engine.aggregates.swarm.config import ConfigState
@@ -21,6 +21,7 @@ from engine.aggregates.swarm.node import NodeState
 from engine.aggregates.swarm.secret import SecretState
 from engine.aggregates.swarm.service import ServiceState
 from engine.aggregates.swarm.volume import ClusterVolumeState
+from engine.aggregates.swarm.volume_home import VolumeHomeState
 from engine.aggregates.values.swarm.cluster import OLDEST_PROTOCOL, PROTOCOL, refused
 from engine.lib.errors import Reason, Rejected
 from engine.projections.base import Projection
@@ -95,6 +96,7 @@ class SwarmViews(msgspec.Struct, frozen=True, kw_only=True):
     tasks: TaskIndex
     networks: Named[SwarmNetworkState]
     volumes: Named[ClusterVolumeState]
+    homes: Named[VolumeHomeState]
     grants: States[GrantsState]
     stopwatch: Stopwatch
 
@@ -111,6 +113,7 @@ class SwarmViews(msgspec.Struct, frozen=True, kw_only=True):
             tasks=TaskIndex(stopwatch),
             networks=Named(network.DECIDER, SwarmNetworkState, lambda state: state.name),
             volumes=Named(cluster_volume.DECIDER, ClusterVolumeState, lambda state: state.name),
+            homes=Named(volume_home.DECIDER, VolumeHomeState, lambda state: state.volume),
             configs=Named(config.DECIDER, ConfigState, lambda state: state.name),
         )
 
@@ -124,6 +127,7 @@ class SwarmViews(msgspec.Struct, frozen=True, kw_only=True):
             self.tasks,
             self.networks,
             self.volumes,
+            self.homes,
             self.grants,
         )
 

@@ -7,7 +7,7 @@ import trio
 from msgspec.structs import replace
 
 from engine.aggregates.swarm.membership import NodeAddresses
-from engine.aggregates.values.swarm.cluster import CsiNode, NodeDescription
+from engine.aggregates.values.swarm.cluster import CsiNode, NodeDescription, volume_mark
 from engine.aggregates.values.swarm.data_path import ADDRESSES_MAX
 from engine.drivers.interfaces.plugins import VOLUME, PluginReader
 from engine.drivers.interfaces.swarm import SwarmDrivers
@@ -21,6 +21,7 @@ REGISTER_S = 0.1
 """A plugin can be called a moment after its event."""
 ANSWER_S = 5.0
 CHECK_S = 5.0
+VOLUMES_MAX = 500
 logger = logging.getLogger("ishmael.swarm")
 
 
@@ -49,6 +50,9 @@ class SelfDescription:
         self._address = own_data_address(addresses)
         self._tunnel_key = b""
         self._other_host_addresses: tuple[str, ...] = ()
+        # They matter only to a node that joins again, and each change of a description is an event.
+        named = [volume.name for volume in store.views.volumes if not volume.anonymous]
+        self._volumes = tuple(sorted(map(volume_mark, named[:VOLUMES_MAX])))
 
     def __call__(self) -> NodeDescription:
         return replace(
@@ -57,6 +61,8 @@ class SelfDescription:
             tunnel_key=self._tunnel_key,
             csi=self._csi,
             other_addresses=self._other_host_addresses,
+            engine_id=self._store.engine_id,
+            volumes=self._volumes,
         )
 
     async def use_key(self, private_key: bytes) -> None:

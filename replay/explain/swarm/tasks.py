@@ -10,13 +10,14 @@ from msgspec.structs import replace
 
 from engine.aggregates.container.events import ContainerHealthReported
 from engine.aggregates.decider import Recorded
-from engine.aggregates.swarm import node, service, task
+from engine.aggregates.swarm import node, service, task, volume_home
 from engine.aggregates.swarm.task import Phase, TaskState
 from engine.aggregates.values.container.health import HealthStatus
 from engine.aggregates.values.swarm.cluster import Availability
 from engine.aggregates.values.swarm.service import Amounts
 from engine.lib.gocompat.units import human_size
 from engine.planning.swarm.orchestration.restarts import is_backed_off
+from engine.planning.swarm.volume_homes import about_binding, private_volumes
 from replay.explain.container.facts import why
 from replay.explain.explanation import FAILURES_MAX, Explanation, Failure
 from replay.explain.swarm.nodes import SwarmExplainer
@@ -34,6 +35,11 @@ _CHANGES = {
     service.ServiceRolledBack: "rolled back",
     service.ServiceRemoveRequested: "removed",
 }
+
+
+def _may_bind(state: service.ServiceState, volume: str, tasks: Sequence[TaskState]) -> bool:
+    slots = {task_state.slot for task_state in tasks if task_state.service_id == state.id}
+    return any(volume in private_volumes(state.spec, state.id, slot, state.spec.mode.slots) for slot in slots)
 
 
 class TaskExplainer:
@@ -175,7 +181,13 @@ class TaskExplainer:
         mode = state.spec.mode
         if not state.is_present:
             return self._swarm.explanation_of(history, f"{change}.")
-        living: list[TaskState] = living_at(self._log, [task.DECIDER], self._log.head).living("task")
+        states = living_at(self._log, [task.DECIDER, volume_home.DECIDER], self._log.head)
+        living: list[TaskState] = states.living("task")
+        bindings = (
+            about_binding(state.name, volume.volume, volume.homes[state.name].hostname)
+            for volume in states.living("volume_home")
+            if state.name in volume.homes and _may_bind(state, volume.volume, living)
+        )
         tasks = [candidate for candidate in living if candidate.service_id == state.id]
         goal = Phase.COMPLETE if mode.is_job else Phase.RUNNING
         wanted = [task_state for task_state in tasks if task_state.is_wanted]
@@ -221,6 +233,7 @@ class TaskExplainer:
             ("other tasks", " ".join(troubles[1:TASKS_MAX])),
             ("crash loop", next(filter(None, map(self._crash_loop, tasks)), "")),
             ("requires", next(filter(None, requirements), "")),
+            ("volume", next(bindings, "")),
             ("last ended", self._outcome(ended) if ended and self._outcome(ended) not in troubles else ""),
             ("update", state.update.message if state.update else ""),
             ("last change", change),

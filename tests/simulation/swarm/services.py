@@ -2,7 +2,7 @@
 
 While engines, disks and networks fail, clients update and scale services, run jobs, move a volume, and drain nodes.
 Afterwards the processes on the machines must be exactly the tasks that were asked for, no task may have been
-started twice, and removing the services must leave nothing.
+started twice, a local volume must exist only once, and removing the services must leave nothing.
 """
 
 import contextlib
@@ -30,6 +30,7 @@ MODES = {
     "each": {"Global": {}},
     "job": {"ReplicatedJob": {"MaxConcurrent": 2, "TotalCompletions": 4}},
     "db": {"Replicated": {"Replicas": 1}},
+    "files": {"Replicated": {"Replicas": 1}},
 }
 VOLUME = {"Name": "data", "Driver": "san", "ClusterVolumeSpec": {"AccessMode": {"MountVolume": {}}}}
 
@@ -83,6 +84,8 @@ class ServiceSimulation(SwarmSimulation):
                 "Order": random.choice(("stop-first", "start-first")),
                 "FailureAction": action,
             }
+        if name == "files":
+            container["Mounts"] = [{"Type": "volume", "Source": "files", "Target": "/files"}]
         if name == "web":
             spec["EndpointSpec"] = {"Ports": [{"TargetPort": 80}]}
             spec["Mode"] = {"Replicated": {"Replicas": random.randrange(5)}} if randomized else MODES[name]
@@ -109,6 +112,11 @@ class ServiceSimulation(SwarmSimulation):
         for name in MODES:
             await _update(leader, f"/services/{name}", self._spec(name))
         await _until_none(self._differences)
+        if (
+            len(copies := [host.name for host in self._swarm.hosts if host.engine.store.views.volumes.get("files")])
+            != 1
+        ):
+            self._outcome.wrong.append(f"the local volume is on {copies}")
         for name in MODES:
             await must(leader, "DELETE", f"/services/{name}")
         await _until_none(self._leftovers)
@@ -125,6 +133,7 @@ class ServiceSimulation(SwarmSimulation):
             ("web", 3, Phase.RUNNING),
             ("each", sum(bool(host.status.node_id) for host in self._swarm.hosts), Phase.RUNNING),
             ("db", 1, Phase.RUNNING),
+            ("files", 1, Phase.RUNNING),
             ("job", 4, Phase.COMPLETE),
         ):
             service = views.services.find(name)

@@ -15,6 +15,7 @@ from engine.aggregates.values.encrypted import PLACEHOLDER
 from engine.aggregates.values.swarm.cluster import OLDEST_PROTOCOL, PROTOCOL
 from engine.eventlog.codec import topic_of
 from engine.lib.errors import Rejected
+from tests.simulation.lives import IMAGE
 from tests.simulation.swarm.swarm import Refused, Swarm, must, play
 from tests.support.stories.swarm_recovery import FOREVER, conditions, deploy
 from tests.support.stories.swarms import create, given
@@ -122,5 +123,28 @@ def test_nodes_of_version_1_do_not_hold_a_swarm_back(tmp_path: Path) -> None:
             await trio.sleep(5)
             assert manager.manager.swarm.protocol == OLDEST_PROTOCOL
         await swarm.wait_until_settled()
+
+    play(tmp_path, 1, story)
+
+
+def test_a_running_service_is_bound_to_its_node_when_the_last_node_is_upgraded(tmp_path: Path) -> None:
+    async def story(swarm: Swarm) -> None:
+        (manager,) = swarm.hosts
+        container = {
+            "Image": IMAGE,
+            "Args": FOREVER.words,
+            "Mounts": [{"Type": "volume", "Source": "db", "Target": "/d"}],
+        }
+        with nodes_report(2):
+            await swarm.init(1)
+            answer = await must(manager, "POST", "/services/create", {"TaskTemplate": {"ContainerSpec": container}})
+            assert answer["Warnings"][0].endswith("needs version 3 of the swarm: upgrade or remove node host1 first.")
+            await trio.sleep(10)
+            assert not len(manager.manager.views.homes)
+        manager.die()
+        await trio.sleep(10)
+        await swarm.wait_until_settled()
+        (home,) = manager.manager.views.homes.get("db").homes.values()
+        assert (home.node_id, home.is_written) == (manager.status.node_id, True)
 
     play(tmp_path, 1, story)

@@ -4,6 +4,7 @@ Source of fields and defaults: Engine API `SwarmSpec`, `NodeSpec`, `NodeDescript
 """
 
 import enum
+import zlib
 from collections.abc import Mapping
 from typing import NewType
 
@@ -27,6 +28,7 @@ Raise it with each release that adds an event, a message or a meaning which olde
 """
 ENCRYPTS_ARGUMENTS_SINCE = 3
 """An older manager would start a service's tasks with the placeholders."""
+BINDS_VOLUMES_SINCE = 3
 REPEATS_CHANGES_SINCE = 3
 """An older leader would decide a repeated change again."""
 OLDEST_PROTOCOL = 2
@@ -282,3 +284,11 @@ class NodeDescription(msgspec.Struct, frozen=True, kw_only=True):
     """The host's addresses besides data_address. The routing mesh treats clients that are nodes differently."""
     protocol: int = 1
     """The `PROTOCOL` of the node's engine."""
+    engine_id: str = ""
+    volumes: tuple[int, ...] = ()
+    """The `volume_mark` of each named volume that the node had when it joined or its engine started."""
+
+
+def volume_mark(name: str) -> int:
+    """Return a checksum of a volume's name, of which hundreds fit into a heartbeat."""
+    return zlib.crc32(name.encode())

@@ -7,7 +7,7 @@ therefore sees the work of earlier planners, and one commit can create a task, p
 import functools
 import hashlib
 import itertools
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Mapping
 from math import inf
 
 from msgspec.structs import replace
@@ -15,6 +15,7 @@ from msgspec.structs import replace
 from engine.aggregates.decider import Command
 from engine.aggregates.swarm import service as services
 from engine.aggregates.swarm import task as tasks
+from engine.aggregates.swarm import volume_home
 from engine.aggregates.swarm.service import BeginPlan, ServiceState
 from engine.aggregates.swarm.task import (
     CreateTask,
@@ -26,10 +27,12 @@ from engine.aggregates.swarm.task import (
     TaskStatus,
     WantTask,
 )
+from engine.aggregates.swarm.volume_home import BindVolume, ReleaseVolume, VolumeHome, VolumeHomeState
 from engine.aggregates.values.swarm.cluster import ID_BYTES, SECOND_NS, Availability, new_id
 from engine.aggregates.values.swarm.service import Revision, ServiceSpec, TaskID
 from engine.planning.swarm.constraints import broken_constraint, is_eligible
 from engine.planning.swarm.specs import with_defaults
+from engine.planning.swarm.volume_homes import homes_of, is_disposable, private_volumes
 from engine.projections.swarm.views import SwarmViews
 
 STEP_COMMANDS = 200
@@ -107,6 +110,8 @@ class Draft:
         self._original = service
         self._commands: list[Command] = []
         self._new_tasks = 0
+        self._homes: dict[str, VolumeHomeState] = {}
+        self._private_volumes: dict[tuple[int, str], Mapping[str, bool]] = {}
 
     @property
     def commands(self) -> tuple[Command, ...]:
@@ -139,14 +144,37 @@ class Draft:
     def awaits_successor(self, task: TaskState) -> bool:
         """Whether a task on a drained node keeps serving until its replacement runs (`start-first`).
 
-        A task with a cluster volume does not wait, because its replacement may need that volume.
+        A task with a cluster volume, or with a volume that binds it, does not wait: its replacement needs that volume.
         """
         spec = self.service.spec
         if spec.update_config is None or spec.update_config.order != "start-first" or spec.mode.is_global:
             return False
         node = self.views.nodes.get(task.node_id)
         is_drained = node is not None and node.runs_tasks and node.spec.availability is Availability.DRAIN
-        return is_drained and task.serves and not task.volumes
+        return is_drained and task.serves and not task.volumes and not self.bindings(task)
+
+    def private_volumes(self, task: TaskState) -> Mapping[str, bool]:
+        """Return the local volumes that no other replica uses, and whether the task may write to each."""
+        key = task.revision, task.slot
+        if key not in self._private_volumes:
+            replicas = self.service.spec.mode.slots
+            self._private_volumes[key] = private_volumes(self.spec_of(task), self.service.id, task.slot, replicas)
+        return self._private_volumes[key]
+
+    def homes_of(self, volume: str) -> Mapping[str, VolumeHome]:
+        """Return the homes of a volume, by the name of the service."""
+        return self._homes[volume].homes if volume in self._homes else homes_of(self.views, volume)
+
+    def bindings(self, task: TaskState) -> dict[str, VolumeHome]:
+        """Return the volumes that keep a task on their node."""
+        volumes = () if is_disposable(self.service.spec) else self.private_volumes(task)
+        return {volume: home for volume in volumes if (home := self.homes_of(volume).get(self.service.name))}
+
+    def change_home(self, command: BindVolume | ReleaseVolume) -> None:
+        state = VolumeHomeState(volume=command.volume, homes=self.homes_of(command.volume))
+        if events := volume_home.decide(state, command):
+            self._homes[command.volume] = functools.reduce(volume_home.DECIDER.evolve, events, state)
+            self._commands.append(command)
 
     def newest(self, slot: str) -> TaskState | None:
         """Return the newest task of a slot (one replica); None if there is none, or if it is being removed."""
@@ -211,6 +239,7 @@ class Draft:
         if events := services.decide(self.service, command):
             self.service = functools.reduce(services.DECIDER.evolve, events, self.service)
             self.is_current = Freshness(self.views, self.service).is_current
+            self._private_volumes.clear()
             self._commands.append(command)
 
     def create(self, slot: str, desired: Phase, origin: TaskOrigin) -> None:

@@ -123,6 +123,9 @@ def _eviction_reason(draft: Draft, task: TaskState) -> str:
     is_left_to_update = not (draft.service.spec.mode.is_global or (update and update.completed_at))
     if broken and (broken in draft.spec_of(task).placement.constraints or not is_left_to_update):
         return f"{ABOUT_NODE} no longer satisfies {broken}"
+    for volume, home in draft.bindings(task).items():
+        if home.node_id != node.id:
+            return f"the volume {volume} is on node {home.hostname}"
     return volume_objection(draft.views, task)
 
 

@@ -12,6 +12,7 @@ import msgspec
 from engine.aggregates.decider import Command
 from engine.aggregates.swarm.service import ServiceState
 from engine.planning.swarm.orchestration.allocator import plan_attachments, plan_numbers, plan_withdrawals
+from engine.planning.swarm.orchestration.binder import bind_volumes
 from engine.planning.swarm.orchestration.draft import Draft
 from engine.planning.swarm.orchestration.enforcer import end_unattended, evict, settle_evictions
 from engine.planning.swarm.orchestration.publications import plan_publications
@@ -23,6 +24,7 @@ from engine.planning.swarm.orchestration.slots import fill_slots
 from engine.projections.swarm.views import SwarmViews
 
 PLANNERS = (
+    bind_volumes,
     evict,
     settle_evictions,
     watch_update,
@@ -32,9 +34,10 @@ PLANNERS = (
     end_unattended,
     start_ready,
     schedule,
+    bind_volumes,
     reap,
 )
-REMOVAL = (remove_tasks, end_unattended, reap)
+REMOVAL = (remove_tasks, end_unattended, bind_volumes, reap)
 
 
 def plan_service(views: SwarmViews, service: ServiceState, now: int, led_since: int = 0) -> Draft:
@@ -121,6 +124,6 @@ class Orchestrator:
             if lacks_resources
             else ()
         )
-        mounts = (mount for revision in service.revisions.values() for mount in revision.spec.container.mounts)
-        volumes = views.volumes.revision if any(mount.type == "cluster" for mount in mounts) else 0
+        kinds = {mount.type for revision in service.revisions.values() for mount in revision.spec.container.mounts}
+        volumes = ("cluster" in kinds and views.volumes.revision, "volume" in kinds and views.homes.revision)
         return service, views.tasks.revision_of(service.id), views.nodes.revision, views.swarm, volumes, others

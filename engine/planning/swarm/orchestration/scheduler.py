@@ -13,6 +13,7 @@ from functools import partial
 from engine.aggregates.network.network import NetworkSettings
 from engine.aggregates.swarm.node import NodeState
 from engine.aggregates.swarm.task import AssignTask, Claims, Phase, TaskState, TaskStatus, VolumeAttachment
+from engine.aggregates.swarm.volume_home import VolumeHome
 from engine.aggregates.values.network.drivers import is_encrypted
 from engine.aggregates.values.swarm.cluster import NodeDescription, NodeID
 from engine.aggregates.values.swarm.service import Amounts, DiscreteResource, Placement, ServiceSpec, TaskID
@@ -23,6 +24,7 @@ from engine.planning.swarm.orchestration.allocator import AddressBook, allocate_
 from engine.planning.swarm.orchestration.draft import Draft
 from engine.planning.swarm.orchestration.restarts import FAILURES_NS
 from engine.planning.swarm.templates import TaskTemplates
+from engine.planning.swarm.volume_homes import about_wait, is_disposable, node_of
 from engine.planning.swarm.volumes import VolumeBook
 
 FAILURES_MAX = 5
@@ -263,12 +265,14 @@ def _place(
             considered = slot_nodes = [candidates[task.slot]] if task.slot in candidates else []
             tree = SpreadTree(slot_nodes, ())
             refusal = ""
-        placed = tree.take(needs)
-        if placed is None:
+        if homes := _homes(draft, task):
+            placed = _take_at_home(draft, needs, candidates, homes)
+        else:
+            placed = tree.take(needs) or (refusal := refusal or needs.explain(considered))
+        if isinstance(placed, str):
             draft.lacks_resources = True
             unplaceable.add(task.id)
-            refusal = refusal or needs.explain(considered)
-            draft.report(task, Phase.PENDING, refusal)
+            draft.report(task, Phase.PENDING, placed)
             continue
         try:
             addresses = book.take(task.id, spec.network_ids)
@@ -286,6 +290,41 @@ def _place(
                 task_id=task.id, at=draft.now, node_id=node_id, claims=claims, addresses=addresses, volumes=task_volumes
             ),
         )
+
+
+def _homes(draft: Draft, task: TaskState) -> dict[str, list[VolumeHome]]:
+    """Return the volumes that a task must follow, each with the nodes that have it.
+
+    A service that no volume binds yet follows those of other services, unless its constraints exclude their nodes.
+    """
+    spec = draft.service.spec
+    if (bindings := draft.bindings(task)) or is_disposable(spec):
+        return {volume: [home] for volume, home in bindings.items()}
+    shared: dict[str, list[VolumeHome]] = {}
+    for volume in draft.private_volumes(task):
+        for home in draft.homes_of(volume).values():
+            node = node_of(draft.views, volume, home)
+            if node is None or not broken_constraint(node, spec.placement):
+                shared.setdefault(volume, []).append(home)
+    return shared
+
+
+def _take_at_home(
+    draft: Draft, needs: Needs, candidates: Mapping[str, Candidate], homes: Mapping[str, Sequence[VolumeHome]]
+) -> tuple[NodeID, Claims] | str:
+    """Reserve room on a node that has all these volumes, or return why the task waits."""
+    allowed: Collection[str] = candidates.keys()
+    refusal = ""
+    for volume, of_volume in homes.items():
+        nodes = [node.id for home in of_volume if (node := node_of(draft.views, volume, home))]
+        allowed = [node_id for node_id in nodes if node_id in allowed]
+        if not allowed:
+            refusal = "the task has another volume on another node"
+            break
+    considered = [candidates[node_id] for node_id in allowed]
+    return SpreadTree(considered, ()).take(needs) or about_wait(
+        draft.views, draft.service.spec, volume, of_volume[0], refusal or needs.explain(considered)
+    )
 
 
 def _network_settings(draft: Draft, spec: ServiceSpec) -> list[NetworkSettings]:
