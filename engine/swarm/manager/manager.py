@@ -40,7 +40,7 @@ from engine.swarm.manager.leader.volume_controller import VolumeController
 from engine.swarm.manager.local_node import LocalNode
 from engine.swarm.manager.peer_requests import PeerRequests
 from engine.swarm.manager.recovery import RECOVERING, LogMonitor
-from engine.swarm.manager.replica import Replica
+from engine.swarm.manager.replica import READ_S, Replica
 from engine.swarm.manager.settings import Settings
 from engine.swarm.manager.task_server import TaskServer
 
@@ -234,9 +234,11 @@ class Manager:
 
     async def refresh_for_client(self) -> bool:
         """Like `refresh`, but wait out this manager's start and one election, unless it knows of an `exclusion`."""
+        waited_s = 0.0  # The log of a manager that has stopped no longer counts.
         while not await self.refresh():
+            waited_s = max(waited_s + READ_S, self.log.node.unconfirmed_s)
             has_started = trio.current_time() >= self._started_at + STARTUP_S
-            if self.exclusion or (has_started and self.log.node.unconfirmed_s >= self.log.failover_s):
+            if self.exclusion or (has_started and waited_s >= self.log.failover_s):
                 return False
         return True
 
