@@ -83,6 +83,8 @@ def of_swarm(event: Event) -> str:
             return f"joined a swarm as a {'manager' if event.peer else 'worker'}, node {event.node_id}"
         case task_file.FileCreated():
             return f"created{_labels(event.labels)}"
+        case task_file.FileChanged():
+            return f"has new content{_labels(event.labels)}"
         case task_file.FileUpdated():
             return f"updated{_labels(event.labels)}"
         case service.ServiceCreated(revision=revision):

@@ -3,6 +3,7 @@
 The log contains only the encrypted value; the key is stored elsewhere.
 """
 
+from collections.abc import Mapping
 from typing import ClassVar
 
 from engine.aggregates.swarm import task_file
@@ -15,7 +16,7 @@ class CreateSecret(task_file.CreateFile, frozen=True, kw_only=True):
 
 
 class UpdateSecret(task_file.UpdateFile, frozen=True, kw_only=True):
-    pass
+    value: EncryptedValue | None = None
 
 
 class RemoveSecret(task_file.RemoveFile, frozen=True, kw_only=True):
@@ -31,12 +32,18 @@ class SecretUpdated(task_file.FileUpdated, frozen=True, kw_only=True):
     NAME: ClassVar[str] = "secret.updated"
 
 
+class SecretChanged(task_file.FileChanged, frozen=True, kw_only=True):
+    NAME: ClassVar[str] = "secret.changed"
+    value: EncryptedValue
+
+
 class SecretRemoved(task_file.FileRemoved, frozen=True, kw_only=True):
     NAME: ClassVar[str] = "secret.removed"
 
 
 class SecretState(task_file.FileState, frozen=True, kw_only=True):
     id: SecretID
+    former: Mapping[int, EncryptedValue] = {}
     value: EncryptedValue | None = None
     """None if a plugin has the value."""
 
@@ -45,7 +52,7 @@ KIND = task_file.FileKind(
     "secret",
     SecretState,
     (CreateSecret, UpdateSecret, RemoveSecret),
-    (SecretCreated, SecretUpdated, SecretRemoved),
+    (SecretCreated, SecretUpdated, SecretChanged, SecretRemoved),
     bytes_limit=500 * 1024,
 )
 DECIDER = KIND.decider

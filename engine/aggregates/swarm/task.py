@@ -91,6 +91,7 @@ class TaskOrigin(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
         attempted_at: The times of those restarts within the policy's window, if it has a window and `max_attempts`.
         failures: The node and the time of each recent failure of this replica's earlier tasks.
         crashes: How many of its predecessors in a row have ended soon after their start.
+        rebalances: The task that it replaces may keep serving until this one runs, although it is up to date.
     """
 
     reason: str = ""
@@ -101,6 +102,7 @@ class TaskOrigin(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     attempted_at: tuple[int, ...] = ()
     failures: tuple[tuple[NodeID, int], ...] = ()
     crashes: int = 0
+    rebalances: bool = False
 
 
 class VolumeAttachment(msgspec.Struct, frozen=True, kw_only=True):

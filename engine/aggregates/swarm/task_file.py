@@ -1,7 +1,8 @@
 """The lifecycle that secrets and configs share. Both are named files for tasks, stored in the swarm's log.
 
-A file's name and value never change; only its labels do. secret.py and config.py give the commands and events their own
-types, stored names, and the type of the value. Source of the messages: swarmkit manager/controlapi/secret.go.
+A file's name never changes. Each value that it has had is an *edition*, and a revision of a service names the editions
+that its tasks get. secret.py and config.py give the commands and events their own types, stored names, and the type of
+the value. Source of the messages: swarmkit manager/controlapi/secret.go.
 """
 
 import enum
@@ -13,7 +14,14 @@ from msgspec.structs import replace
 
 from engine.aggregates.decider import Command, Decider, Event
 from engine.aggregates.values.encrypted import EncryptedValue
-from engine.aggregates.values.swarm.cluster import LABELS_ONLY, Driver, check_name, check_version, refused
+from engine.aggregates.values.swarm.cluster import (
+    CHANGES_FILES_SINCE,
+    LABELS_ONLY,
+    Driver,
+    check_name,
+    check_version,
+    refused,
+)
 
 Value = bytes | EncryptedValue
 
@@ -44,16 +52,22 @@ class CreateFile(FileCommand, frozen=True, kw_only=True):
 
 
 class UpdateFile(FileCommand, frozen=True, kw_only=True):
-    """Change the labels of a swarm secret or config. A change of its name or value is refused.
+    """Change the labels of a swarm secret or config, and perhaps its value. A change of its name is refused.
 
     Attributes:
-        other_value: Whether the client sent a value that differs from the file's.
+        other_value: Whether the client sent a value that differs from the file's. That is refused without `value`.
+        value: The new value.
+        edition: Its number: the file's `version`, or the number of a former edition with the same content.
+        used: The editions that revisions of services name.
     """
 
     version: int
     name: str
     labels: Mapping[str, str]
     other_value: bool
+    value: Value | None = None
+    edition: int = 0
+    used: tuple[int, ...] = ()
 
 
 class RemoveFile(FileCommand, frozen=True, kw_only=True):
@@ -72,6 +86,19 @@ class FileCreated(Event, frozen=True, kw_only=True):
 class FileUpdated(Event, frozen=True, kw_only=True):
     at: int
     labels: Mapping[str, str] = {}
+
+
+class FileChanged(FileUpdated, frozen=True, kw_only=True):
+    """The file has a new value, which a service takes at its next update.
+
+    Attributes:
+        kept: The former editions that are still needed.
+    """
+
+    PROTOCOL: ClassVar[int] = CHANGES_FILES_SINCE
+    value: Value
+    edition: int
+    kept: tuple[int, ...] = ()
 
 
 class FileRemoved(Event, frozen=True, kw_only=True):
@@ -95,6 +122,13 @@ class FileState(msgspec.Struct, frozen=True, kw_only=True):
     value: Value | None = None
     driver: Driver | None = None
     templating: Driver | None = None
+    edition: int = 0
+    former: Mapping[int, Value] = {}
+
+    @property
+    def editions(self) -> Mapping[int, Value | None]:
+        """The current value and the former ones that are kept, by number."""
+        return {**self.former, self.edition: self.value}
 
 
 class FileKind[S: FileState]:
@@ -110,16 +144,17 @@ class FileKind[S: FileState]:
         name: str,
         state: type[S],
         commands: tuple[type[CreateFile], type[UpdateFile], type[RemoveFile]],
-        events: tuple[type[FileCreated], type[FileUpdated], type[FileRemoved]],
+        events: tuple[type[FileCreated], type[FileUpdated], type[FileChanged], type[FileRemoved]],
         bytes_limit: int,
     ) -> None:
         self.name = name
         self.create, self.update, self.remove = commands
-        self._created, self._updated, self._removed = events
+        self._created, self._updated, self._changed, self._removed = events
         self._bytes_limit = bytes_limit
         self.transitions: dict[tuple[FileStatus, type[Event]], tuple[FileStatus, str]] = {
             (FileStatus.ABSENT, self._created): (FileStatus.PRESENT, "user"),
             (FileStatus.PRESENT, self._updated): (FileStatus.PRESENT, "user"),
+            (FileStatus.PRESENT, self._changed): (FileStatus.PRESENT, "user"),
             (FileStatus.PRESENT, self._removed): (FileStatus.REMOVED, "user"),
         }
         self.decider: Decider[S] = Decider(
@@ -147,6 +182,9 @@ class FileKind[S: FileState]:
             case FileCreated(name=name, labels=labels, value=value, templating=templating):
                 updated = replace(updated, created_at=event.at, name=name, labels=labels)
                 return replace(updated, value=value, templating=templating, driver=event.driver)
+            case FileChanged(kept=kept):
+                former = {number: value for number, value in state.editions.items() if value and number in kept}
+                return replace(updated, labels=event.labels, value=event.value, edition=event.edition, former=former)
             case FileUpdated():
                 return replace(updated, labels=event.labels)
             case FileRemoved():
@@ -165,10 +203,17 @@ class FileKind[S: FileState]:
                 )
                 return (created,)
             case UpdateFile():
-                if command.name != state.name or command.other_value:
+                if command.name != state.name or (command.other_value and command.value is None):
                     raise refused("InvalidArgument", LABELS_ONLY)
                 check_version(state.version, command.version)
-                return (self._updated(at=command.at, labels=command.labels),)
+                if command.value is None:
+                    return (self._updated(at=command.at, labels=command.labels),)
+                # A service that is being updated on another manager may name the edition that was current until now.
+                kept = tuple(sorted({state.edition, *command.used} - {command.edition}))
+                changed = self._changed(
+                    at=command.at, labels=command.labels, value=command.value, edition=command.edition, kept=kept
+                )
+                return (changed,)
             case RemoveFile():
                 return (self._removed(at=command.at),)
             case _:

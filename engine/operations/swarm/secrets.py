@@ -5,13 +5,22 @@ from collections.abc import Callable, Mapping
 from typing import TYPE_CHECKING
 
 import msgspec
+from msgspec.structs import replace
 
 from engine.aggregates.decider import Cause
 from engine.aggregates.swarm import config, secret
 from engine.aggregates.swarm.task_file import FileKind, FileState, Value
 from engine.aggregates.system.names import NameKind, ReleaseName, ReserveName
 from engine.aggregates.values.encrypted import EncryptedValue
-from engine.aggregates.values.swarm.cluster import ID_BYTES, Driver, check_name, new_id, refused
+from engine.aggregates.values.swarm.cluster import (
+    CHANGES_FILES_SINCE,
+    ID_BYTES,
+    LABELS_ONLY,
+    Driver,
+    check_name,
+    new_id,
+    refused,
+)
 from engine.lib.clock import Clock
 from engine.lib.entropy import Entropy
 from engine.operations.filters import Filters
@@ -31,6 +40,7 @@ class FileResource[S: FileState](msgspec.Struct, frozen=True):
     encrypted: bool
 
 
+UPDATABLE_LABEL = "ishmael.updatable"
 _FILTERS = frozenset({"name", "id", "label"})
 SECRETS = FileResource(secret.KIND, NameKind.SECRET, lambda views: views.secrets, _FILTERS | {"names"}, encrypted=True)
 CONFIGS = FileResource(config.KIND, NameKind.CONFIG, lambda views: views.configs, _FILTERS, encrypted=False)
@@ -94,21 +104,39 @@ class FileOperations[S: FileState]:
     async def update(
         self, reference: str, version: int, name: str, labels: Mapping[str, str], value: bytes | None, cause: Cause
     ) -> None:
-        """Change the labels of a secret or config. Nothing else can change.
+        """Change the labels of a secret or config, and its content unless `value` is None.
 
-        `name` must be the current name. `value` must be the current value, or None.
+        `name` must be the current name. A secret needs a label for new content, because a changed password or key can
+        lock an application out of its data.
         """
+        resource = self._resource
         manager = await self._swarm.manager()
-        state = self._resource.view(manager.views).find(reference)
-        stored = manager.open(state.value) if isinstance(state.value, EncryptedValue) else state.value or b""
-        command = self._resource.kind.update(
+        state = resource.view(manager.views).find(reference)
+
+        def is_sent(stored: Value | None) -> bool:
+            content = manager.open(stored) if isinstance(stored, EncryptedValue) else stored or b""
+            return value is None or hmac.compare_digest(value, content)
+
+        command = resource.kind.update(
             id=state.id,
             at=self._clock.now_ns(),
             version=version,
             name=name,
             labels=dict(labels),
-            other_value=value is not None and not hmac.compare_digest(value, stored),
+            other_value=not is_sent(state.value),
         )
+        if value is not None and command.other_value and state.driver is None:
+            if resource.encrypted and labels.get(UPDATABLE_LABEL) != "true":
+                advice = f"to change its content, give the secret the label {UPDATABLE_LABEL}=true"
+                raise refused("InvalidArgument", f"{LABELS_ONLY}: {advice}")
+            resource.kind.check_size(len(value))
+            manager.views.require_protocol(CHANGES_FILES_SINCE, f"new content of a {resource.kind.name}")
+            command = replace(
+                command,
+                value=manager.seal(value) if resource.encrypted else value,
+                edition=next((number for number, former in state.former.items() if is_sent(former)), state.version),
+                used=manager.views.used_editions(state.id),
+            )
         await manager.execute(command, cause=cause)
 
     async def remove(self, reference: str, cause: Cause) -> None:

@@ -35,8 +35,9 @@ from engine.planning.swarm.confinement import LABELS
 from engine.planning.swarm.networks import NODE_NETWORKS
 from engine.planning.swarm.orchestration.draft import Freshness
 from engine.planning.swarm.references import resolved_spec
+from engine.planning.swarm.service_labels import check_labels
 from engine.planning.swarm.specs import checked_spec
-from engine.planning.swarm.volume_homes import binding_warnings, check_labels, split_releases
+from engine.planning.swarm.volume_homes import binding_warnings, split_releases
 from engine.reactors.image.registry_queries import RegistryQueries
 
 DESIRED_STATES = frozenset({"new", "accepted", *(phase.value for phase in Phase)})
@@ -232,7 +233,9 @@ class ServiceOperations:
             config_secrets = None
         if config_secrets is not None:
             spec = spec.with_config(public_config)
+        files = (self._views.file(reference.id) for reference in spec.container.references)
         return Revision(
+            editions={file.id: file.edition for file in files if file and file.edition},
             spec=(spec.with_log_options(public_log_options) if log_secrets else spec).with_env(()),
             env=encrypt(spec.env),
             log_secrets=encrypt(log_secrets),

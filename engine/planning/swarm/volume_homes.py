@@ -23,21 +23,14 @@ from engine.lib import shell
 from engine.lib.errors import Rejected
 from engine.lib.gocompat import regexp
 from engine.planning.swarm.constraints import broken_constraint
+from engine.planning.swarm.service_labels import DISPOSABLE, RELEASE_LABEL, is_disposable
 from engine.planning.swarm.specs import require
 from engine.planning.swarm.templates import TaskTemplates
 from engine.projections.swarm.views import SwarmViews
 
-VOLUMES_LABEL = "ishmael.volumes"
-DISPOSABLE = f"{VOLUMES_LABEL}=disposable"
-RELEASE_LABEL = "ishmael.release"
-"""An instruction in an update of a service. It is not stored."""
 WAITS = "waiting for node "
 """The beginning of the error of a task that cannot run where its volume is."""
 _VOLUME_NAME = regexp.compile(r"[a-zA-Z0-9][a-zA-Z0-9_.-]{0,254}")
-
-
-def is_disposable(spec: ServiceSpec) -> bool:
-    return spec.labels.get(VOLUMES_LABEL) == "disposable"
 
 
 def private_volumes(spec: ServiceSpec, service_id: ServiceID, slot: str, replicas: int) -> dict[str, bool]:
@@ -134,16 +127,6 @@ def binding_warnings(views: SwarmViews, spec: ServiceSpec, service_id: ServiceID
 def homes_of(views: SwarmViews, volume: str) -> Mapping[str, VolumeHome]:
     """Return the homes of a volume, by the name of the service."""
     return state.homes if (state := views.homes.get(volume)) else {}
-
-
-def check_labels(spec: ServiceSpec) -> None:
-    """Raise Rejected if a label about volumes would have no effect."""
-    for name in (VOLUMES_LABEL, RELEASE_LABEL):
-        require(name not in spec.container.labels, f"{name} must be a label of the service, not of its containers")
-    require(
-        VOLUMES_LABEL not in spec.labels or is_disposable(spec), f"the label {VOLUMES_LABEL} can only be disposable"
-    )
-    require(RELEASE_LABEL not in spec.labels, f"the label {RELEASE_LABEL} can only be given in an update of a service")
 
 
 def split_releases(views: SwarmViews, spec: ServiceSpec) -> tuple[ServiceSpec, list[ReleaseVolume]]:

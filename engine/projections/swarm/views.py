@@ -82,7 +82,7 @@ class _Nodes(Named[NodeState]):
     @override
     def changed(self, key: str, before: NodeState | None, after: NodeState | None) -> None:
         super().changed(key, before, after)
-        self._stopwatch.note(key, *([after.down_at] if after is not None else []))
+        self._stopwatch.note(key, *([after.down_at, after.updated_at] if after is not None else []))
 
 
 class SwarmViews(msgspec.Struct, frozen=True, kw_only=True):
@@ -130,6 +130,15 @@ class SwarmViews(msgspec.Struct, frozen=True, kw_only=True):
             self.homes,
             self.grants,
         )
+
+    def file(self, file_id: str) -> SecretState | ConfigState | None:
+        return self.secrets.get(file_id) or self.configs.get(file_id)
+
+    def used_editions(self, file_id: str) -> tuple[int, ...]:
+        """Return the editions of a secret or config that tasks have, or that a rollback would bring back."""
+        revisions = (revision for state in self.services for revision in state.revisions.values())
+        users = (user for user in revisions if any(file.id == file_id for file in user.spec.container.references))
+        return tuple(sorted({revision.editions.get(file_id, 0) for revision in users}))
 
     def check_unreferenced(self, kind: str, object_id: str, name: str) -> None:
         """Check that no service or volume uses a secret or config. Raises Rejected."""

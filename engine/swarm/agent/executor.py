@@ -253,7 +253,7 @@ class Executor:
                 target.name: self._files.write(
                     task.id, str(number), data, uid=int(target.uid or 0), gid=int(target.gid or 0), mode=target.mode
                 )
-                for number, (target, data) in enumerate(task_files(task.id, spec, templates, assigned))
+                for number, (target, data) in enumerate(task_files(task.id, item, templates, assigned))
             }
             if not exists:
                 request = container_request(

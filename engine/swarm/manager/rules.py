@@ -13,6 +13,7 @@ from engine.aggregates.swarm.network import CreateSwarmNetwork, RemoveSwarmNetwo
 from engine.aggregates.swarm.node import NodeState
 from engine.aggregates.swarm.secret import RemoveSecret
 from engine.aggregates.swarm.service import CreateService, RollBackService, UpdateService
+from engine.aggregates.swarm.task_file import UpdateFile
 from engine.aggregates.swarm.volume import CreateClusterVolume
 from engine.aggregates.values.network.drivers import DEFAULT_IPAM
 from engine.aggregates.values.network.subnet import claim_subnet
@@ -25,8 +26,13 @@ from engine.projections.swarm.views import SwarmViews
 QUORUM_LOST = "can't remove member from the raft: this would result in a loss of quorum"
 _CONCERNED = (
     CreateService, UpdateService, RollBackService, RemoveSecret, RemoveConfig, CreateSwarmNetwork, RemoveSwarmNetwork,
-    CreateClusterVolume, DropManager,
+    CreateClusterVolume, DropManager, UpdateFile,
 )  # fmt: skip
+
+
+def _require_current(is_current: object) -> None:
+    if not is_current:
+        raise refused("Unknown", "update out of sequence")
 
 
 class SwarmRules:
@@ -52,6 +58,11 @@ class SwarmRules:
         match command:
             case CreateService() | UpdateService():
                 resolved_spec(views, command.revision.spec, command.service_id)
+                for reference in command.revision.spec.container.references:
+                    file = views.file(reference.id)
+                    _require_current(file and command.revision.editions.get(file.id, 0) in file.editions)
+            case UpdateFile() if command.value is not None:
+                _require_current(set(views.used_editions(command.id)) <= set(command.used))
             case RollBackService() if (service := views.services.get(command.service_id)) and service.previous:
                 resolved_spec(views, service.revisions[service.previous].spec, service.id)
             case RemoveSecret() if secret := views.secrets.get(command.id):

@@ -134,5 +134,5 @@ def test_the_template_of_a_config_reads_the_secrets_of_its_task() -> None:
     assigned = Assigned(
         {"s1": FileItem(data=b"hush"), "c1": FileItem(data=b'key={{secret "key"}}', templating="golang")}
     )
-    files = task_files("t1", spec, TaskTemplates(spec, TaskState(id="t1"), NodeDescription()), assigned)
+    files = task_files("t1", SpecItem(spec=spec), TaskTemplates(spec, TaskState(id="t1"), NodeDescription()), assigned)
     assert {target.name: data for target, data in files} == {"/run/secrets/key": b"hush", "/etc/ini": b"key=hush"}

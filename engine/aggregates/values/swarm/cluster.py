@@ -29,6 +29,7 @@ Raise it with each release that adds an event, a message or a meaning which olde
 ENCRYPTS_ARGUMENTS_SINCE = 3
 """An older manager would start a service's tasks with the placeholders."""
 BINDS_VOLUMES_SINCE = 3
+CHANGES_FILES_SINCE = 3
 REPEATS_CHANGES_SINCE = 3
 """An older leader would decide a repeated change again."""
 OLDEST_PROTOCOL = 2

@@ -482,6 +482,7 @@ class Revision(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
         mount_secrets: The secret driver options of volumes (see volume/secrets.py).
         network_secrets: The secret options of endpoints.
         config_secrets: The arguments of the container and of its health check, and the values of its labels.
+        editions: Which content of each secret and config the tasks get, by its id. The first one, 0, is left out.
     """
 
     spec: ServiceSpec
@@ -491,6 +492,7 @@ class Revision(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     mount_secrets: EncryptedValue | None = None
     network_secrets: EncryptedValue | None = None
     config_secrets: EncryptedValue | None = None
+    editions: Mapping[str, int] = {}
 
     @property
     def compared_secrets(self) -> tuple[EncryptedValue | None, ...]:

@@ -1,4 +1,4 @@
-"""`/secrets/...` and `/configs/...`: create, list, inspect, update labels, remove."""
+"""`/secrets/...` and `/configs/...`: create, list, inspect, update, remove."""
 
 from quart import Blueprint, Response
 

@@ -35,6 +35,7 @@ from engine.planning.swarm.assignment.items import (
     SpecItem,
     TaskItem,
     VolumeItem,
+    file_key,
     provided_key,
     spec_key,
 )
@@ -87,8 +88,9 @@ class Assignments:
                 items[key] = previous.get(key) or self._spec(revision)
                 network_ids.update(revision.spec.network_ids)
                 for reference in revision.spec.container.references:
-                    if file := previous.get(reference.id) or self._file(reference.id):
-                        items[reference.id] = file
+                    key = file_key(reference.id, revision.editions)
+                    if file := previous.get(key) or self._file(reference.id, revision):
+                        items[key] = file
             if task.seen.phase.rank < Phase.STARTING.rank and task.is_wanted:
                 for secret in service.revisions[task.revision].spec.container.secrets:
                     if (state := views.secrets.get(secret.id)) and state.driver:
@@ -118,13 +120,13 @@ class Assignments:
 
     def _spec(self, revision: Revision) -> SpecItem:
         credentials = self._decrypt(revision.auth) if revision.auth is not None else b""
-        return SpecItem(spec=revision.opened(self._decrypt), credentials=credentials)
+        return SpecItem(spec=revision.opened(self._decrypt), credentials=credentials, editions=revision.editions)
 
-    def _file(self, key: str) -> FileItem | None:
-        state = self._views.secrets.get(key) or self._views.configs.get(key)
-        if state is None or state.value is None:
+    def _file(self, file_id: str, revision: Revision) -> FileItem | None:
+        state = self._views.file(file_id)
+        if state is None or (value := state.editions.get(revision.editions.get(file_id, 0))) is None:
             return None
-        data = state.value if isinstance(state.value, bytes) else self._decrypt(state.value)
+        data = value if isinstance(value, bytes) else self._decrypt(value)
         return FileItem(data=data, templating=state.templating.name if state.templating else "")
 
     def _refresh(self) -> None:

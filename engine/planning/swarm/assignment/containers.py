@@ -43,7 +43,7 @@ from engine.aggregates.values.swarm.service import (
 )
 from engine.lib.errors import Reason, Rejected
 from engine.planning.container.create import Request
-from engine.planning.swarm.assignment.items import Assigned, FileItem, NetworkItem, provided_key
+from engine.planning.swarm.assignment.items import Assigned, FileItem, NetworkItem, SpecItem, file_key, provided_key
 from engine.planning.swarm.confinement import confinement_options
 from engine.planning.swarm.networks import NODE_NETWORKS
 from engine.planning.swarm.templates import TaskTemplates
@@ -70,14 +70,16 @@ def has_data_of_slot(container: ContainerState, task_name: str) -> bool:
 
 
 def task_files(
-    task_id: TaskID, spec: ServiceSpec, templates: TaskTemplates, assigned: Assigned
+    task_id: TaskID, revision: SpecItem, templates: TaskTemplates, assigned: Assigned
 ) -> list[tuple[FileTarget, bytes]]:
     """Return the target and the content of each secret and config file of a task. Raises Rejected.
 
     Each target's `name` is the absolute path in the container, such as `/run/secrets/password`.
     """
+    spec = revision.spec
     items = {
-        ref.id: assigned.get(FileItem, ref.id) or assigned.get(FileItem, provided_key(ref.id, task_id))
+        ref.id: assigned.get(FileItem, file_key(ref.id, revision.editions))
+        or assigned.get(FileItem, provided_key(ref.id, task_id))
         for ref in spec.container.references
     }
     values = {key: item.data for key, item in items.items() if item is not None}

@@ -36,14 +36,16 @@ class SpecItem(_Item, frozen=True, kw_only=True):
 
     Attributes:
         credentials: The credentials for the registry, as msgpack.
+        editions: See `Revision.editions`.
     """
 
     spec: ServiceSpec
     credentials: bytes = b""
+    editions: Mapping[str, int] = {}
 
 
 class FileItem(_Item, frozen=True, kw_only=True):
-    """The value of a secret or config. Its key is that object's id, or `provided_key`.
+    """The value of a secret or config. Its key is `file_key` or `provided_key`.
 
     Attributes:
         templating: The name of its template driver, or "".
@@ -157,6 +159,11 @@ AnyItem = TaskItem | SpecItem | FileItem | VolumeItem | RouteItem
 
 def spec_key(task: TaskState) -> str:
     return f"{task.service_id}@{task.revision}"
+
+
+def file_key(file_id: str, editions: Mapping[str, int]) -> str:
+    """Return the key of the content that a secret or config has for one revision of a service."""
+    return f"{file_id}@{editions[file_id]}" if file_id in editions else file_id
 
 
 def provided_key(secret_id: str, task_id: str) -> str:

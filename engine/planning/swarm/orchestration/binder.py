@@ -8,7 +8,8 @@ from engine.aggregates.swarm.volume_home import BindVolume, ReleaseVolume, Volum
 from engine.aggregates.values.swarm.cluster import BINDS_VOLUMES_SINCE
 from engine.planning.swarm.constraints import broken_constraint
 from engine.planning.swarm.orchestration.draft import Draft
-from engine.planning.swarm.volume_homes import DISPOSABLE, is_disposable, node_of
+from engine.planning.swarm.service_labels import DISPOSABLE, is_disposable
+from engine.planning.swarm.volume_homes import node_of
 
 
 def bind_volumes(draft: Draft) -> None:

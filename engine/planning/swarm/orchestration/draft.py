@@ -31,8 +31,9 @@ from engine.aggregates.swarm.volume_home import BindVolume, ReleaseVolume, Volum
 from engine.aggregates.values.swarm.cluster import ID_BYTES, SECOND_NS, Availability, new_id
 from engine.aggregates.values.swarm.service import Revision, ServiceSpec, TaskID
 from engine.planning.swarm.constraints import broken_constraint, is_eligible
+from engine.planning.swarm.service_labels import is_disposable
 from engine.planning.swarm.specs import with_defaults
-from engine.planning.swarm.volume_homes import homes_of, is_disposable, private_volumes
+from engine.planning.swarm.volume_homes import homes_of, private_volumes
 from engine.projections.swarm.views import SwarmViews
 
 STEP_COMMANDS = 200
@@ -78,6 +79,7 @@ def _task_settings(revision: Revision) -> object:
     return (
         replace(spec.task_template, placement=replace(spec.placement, constraints=(), preferences=(), max_replicas=0)),
         revision.compared_secrets,
+        revision.editions,
         spec.endpoint.ports,
     )
 
@@ -135,11 +137,13 @@ class Draft:
         return [task for task in self.slots.get(slot, {}).values() if task.is_wanted]
 
     def staying(self, slot: str) -> list[TaskState]:
-        """Return the tasks that should run in a slot (one replica), except some on drained nodes.
+        """Return the tasks that should run in a slot (one replica), except those that are about to move.
 
-        A task on a drained node is left out if it only keeps serving until its replacement runs.
+        A task that is rebalanced, or is on a drained node, is left out if it only serves until its replacement runs.
         """
-        return [task for task in self.wanted(slot) if not self.awaits_successor(task)]
+        wanted = self.wanted(slot)
+        moving = {task.origin.replaces for task in wanted if task.origin.rebalances}
+        return [task for task in wanted if task.id not in moving and not self.awaits_successor(task)]
 
     def awaits_successor(self, task: TaskState) -> bool:
         """Whether a task on a drained node keeps serving until its replacement runs (`start-first`).

@@ -17,6 +17,7 @@ from engine.planning.swarm.orchestration.draft import Draft
 from engine.planning.swarm.orchestration.enforcer import end_unattended, evict, settle_evictions
 from engine.planning.swarm.orchestration.publications import plan_publications
 from engine.planning.swarm.orchestration.reaper import reap, remove_tasks
+from engine.planning.swarm.orchestration.rebalancer import rebalance
 from engine.planning.swarm.orchestration.restarts import restart_ended, start_ready
 from engine.planning.swarm.orchestration.rolling import advance_update, watch_update
 from engine.planning.swarm.orchestration.scheduler import schedule
@@ -31,6 +32,7 @@ PLANNERS = (
     restart_ended,
     fill_slots,
     advance_update,
+    rebalance,
     end_unattended,
     start_ready,
     schedule,

@@ -23,8 +23,9 @@ from engine.planning.swarm.networks import data_version, tunnel_key, tunnel_vers
 from engine.planning.swarm.orchestration.allocator import AddressBook, allocate_endpoint
 from engine.planning.swarm.orchestration.draft import Draft
 from engine.planning.swarm.orchestration.restarts import FAILURES_NS
+from engine.planning.swarm.service_labels import is_disposable
 from engine.planning.swarm.templates import TaskTemplates
-from engine.planning.swarm.volume_homes import about_wait, is_disposable, node_of
+from engine.planning.swarm.volume_homes import about_wait, node_of
 from engine.planning.swarm.volumes import VolumeBook
 
 FAILURES_MAX = 5
@@ -198,7 +199,7 @@ def schedule(draft: Draft) -> None:
     try:
         allocate_endpoint(draft, book)
         pending = _pending(draft)
-        candidates = _candidates(draft) if pending else {}
+        candidates = candidates_of(draft) if pending else {}
         volumes = functools.cache(partial(VolumeBook, draft.views))
         for revision in sorted({task.revision for task in pending}):
             _place(
@@ -214,7 +215,7 @@ def _pending(draft: Draft) -> list[TaskState]:
     return [task for task in draft.tasks if task.status is TaskStatus.PENDING and task.is_wanted]
 
 
-def _candidates(draft: Draft) -> dict[str, Candidate]:
+def candidates_of(draft: Draft) -> dict[str, Candidate]:
     active = [task for task in draft.tasks if task.is_wanted and not task.has_ended]
     # A task that an update is replacing does not count, or `start-first` could never pass a limit of replicas.
     replaced = {task.slot for task in active if draft.is_current(task)}
@@ -242,13 +243,8 @@ def _place(
         Rejected: A network has no address left.
     """
     spec = draft.spec_of(tasks[0])
-    placement = draft.service.spec.placement
-    needs = Needs(spec, placement, _network_settings(draft, spec), tunnel_version(draft.views))
-    new_tree = partial(
-        SpreadTree,
-        list(candidates.values()),
-        [preference.spread.spread_descriptor for preference in placement.preferences],
-    )
+    needs = needs_of(draft, spec)
+    new_tree = partial(tree_of, draft, candidates)
     tree = new_tree()
     refusal = ""
     last_mounts = None
@@ -290,6 +286,15 @@ def _place(
                 task_id=task.id, at=draft.now, node_id=node_id, claims=claims, addresses=addresses, volumes=task_volumes
             ),
         )
+
+
+def needs_of(draft: Draft, spec: ServiceSpec) -> Needs:
+    return Needs(spec, draft.service.spec.placement, _network_settings(draft, spec), tunnel_version(draft.views))
+
+
+def tree_of(draft: Draft, candidates: Mapping[str, Candidate]) -> SpreadTree:
+    labels = [preference.spread.spread_descriptor for preference in draft.service.spec.placement.preferences]
+    return SpreadTree(list(candidates.values()), labels)
 
 
 def _homes(draft: Draft, task: TaskState) -> dict[str, list[VolumeHome]]:
