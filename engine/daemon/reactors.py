@@ -212,6 +212,7 @@ class Reactors:
         host = self._settings.host
         support = TaskSupport(
             creator=self.creator,
+            devices=self.parts.devices,
             ephemeral=host.ephemeral,
             images=self.images,
             network=self.parts.network,

@@ -97,7 +97,7 @@ def leftovers(engine: Engine) -> list[str]:
 def remove_all(manager: Engine, *engines: Engine) -> None:
     """Remove all services, and check that they leave nothing on any of the engines."""
     for service in manager.json("/services"):
-        # While the managers elect a leader, a removal can fail, or take effect although it has failed.
+        # While the managers have no majority, a removal can fail, or take effect although it has failed.
         manager.wait_for(lambda: manager.request("DELETE", f"/services/{service['ID']}")[0] in (200, 404))
     for engine in engines:
         with contextlib.suppress(AssertionError):

@@ -32,6 +32,7 @@ from engine.operations.swarm.interfaces import SwarmManager
 from engine.operations.swarm.registry_options import RegistryOptions
 from engine.planning.container import random_names
 from engine.planning.swarm.confinement import LABELS
+from engine.planning.swarm.devices import DEVICES_LABEL
 from engine.planning.swarm.networks import NODE_NETWORKS
 from engine.planning.swarm.orchestration.draft import Freshness
 from engine.planning.swarm.references import resolved_spec
@@ -180,7 +181,7 @@ class ServiceOperations:
     def _checked(self, spec: ServiceSpec, service_id: str = "") -> ServiceSpec:
         spec = checked_spec(spec)
         check_labels(spec)
-        self.warnings += unknown_label_warnings(spec.container.labels, also_known=LABELS)
+        self.warnings += unknown_label_warnings(spec.container.labels, also_known=(*LABELS, DEVICES_LABEL))
         swarm_networks = {*NODE_NETWORKS, *(network.name for network in self._views.networks)}
         for target in set(spec.network_ids) - swarm_networks:
             local = self._store.views.networks.get(target) or self._store.views.networks.named(target)

@@ -243,7 +243,7 @@ class HostChecks:
                 for point in state.mounts:
                     if point.type == "bind" and not point.create_source:
                         await self._storage.check_source(point)
-                await self._devices.check(state)
+                await self._devices.check(state.host)
                 await self._storage.mounts.placements.require(CONTAINER_FOLDERS)
                 await self._storage.mounts.placements.require_data(state, sources_of(state, self._store.views))
             except (DriverError, Rejected) as error:

@@ -12,6 +12,7 @@ from engine.aggregates.swarm.service import ServiceState
 from engine.aggregates.values.swarm.cluster import refused
 from engine.aggregates.values.swarm.service import PortConfig, ServiceSpec
 from engine.planning.swarm.confinement import check_confinement
+from engine.planning.swarm.devices import check_devices
 from engine.planning.swarm.networks import NODE_NETWORKS
 from engine.planning.swarm.specs import require
 from engine.projections.swarm.views import SwarmViews
@@ -38,6 +39,7 @@ def resolved_spec(views: SwarmViews, spec: ServiceSpec, service_id: str = "") ->
         "a service on the host network can have neither other networks nor ports in ingress mode",
     )
     check_confinement(views, spec)
+    check_devices(views, spec)
     others = (other for other in views.services if other.id != service_id and other.is_present)
     check_ports(spec.endpoint.ports, ((other, (*other.ports, *other.spec.endpoint.ports)) for other in others))
     if spec.needs_ingress and not any(network.ingress for network in views.networks):

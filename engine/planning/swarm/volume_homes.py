@@ -8,6 +8,7 @@ from collections.abc import Iterator, Mapping
 from msgspec.structs import replace
 
 from engine.aggregates.swarm.node import LEFT, NodeState, NodeStatus
+from engine.aggregates.swarm.service import ServiceState
 from engine.aggregates.swarm.task import TaskState
 from engine.aggregates.swarm.volume_home import ReleaseVolume, VolumeHome
 from engine.aggregates.values.container.config import DriverConfig, Mount
@@ -28,8 +29,6 @@ from engine.planning.swarm.specs import require
 from engine.planning.swarm.templates import TaskTemplates
 from engine.projections.swarm.views import SwarmViews
 
-WAITS = "waiting for node "
-"""The beginning of the error of a task that cannot run where its volume is."""
 _VOLUME_NAME = regexp.compile(r"[a-zA-Z0-9][a-zA-Z0-9_.-]{0,254}")
 
 
@@ -94,7 +93,7 @@ def about_wait(views: SwarmViews, spec: ServiceSpec, volume: str, home: VolumeHo
         obstacle = refusal
     release = f"{RELEASE_LABEL}={volume}"
     return shell.message(
-        t"{WAITS}{node.name if node else home.hostname}, which has the volume {volume}: {obstacle}. "
+        t"waiting for node {node.name if node else home.hostname}, which has the volume {volume}: {obstacle}. "
         t"To start on another node without that data, run `docker service update --label-add {release} {spec.name}`"
     )
 
@@ -114,10 +113,8 @@ def binding_warnings(views: SwarmViews, spec: ServiceSpec, service_id: ServiceID
     slot = "0" if spec.mode.is_job else "1"
     for volume, is_writable in private_volumes(spec, service_id, slot, spec.mode.slots).items():
         if is_writable and spec.name not in homes_of(views, volume):
-            try:
-                views.require_protocol(BINDS_VOLUMES_SINCE, "Keeping it on one node")
-            except Rejected as error:
-                reason = error.message.rpartition(" desc = ")[2]
+            if views.protocol < BINDS_VOLUMES_SINCE:
+                reason = views.about_protocol(BINDS_VOLUMES_SINCE, "Keeping it on one node")
                 yield f"If the task of {spec.name} moves, it finds an empty volume {volume}. {reason}."
             else:
                 yield about_binding(spec.name, volume)
@@ -127,6 +124,16 @@ def binding_warnings(views: SwarmViews, spec: ServiceSpec, service_id: ServiceID
 def homes_of(views: SwarmViews, volume: str) -> Mapping[str, VolumeHome]:
     """Return the homes of a volume, by the name of the service."""
     return state.homes if (state := views.homes.get(volume)) else {}
+
+
+def volume_wait(views: SwarmViews, service: ServiceState) -> str:
+    """Return why a task of a service has no node, if one of its volumes has a home; otherwise ""."""
+    spec = service.spec
+    for task in () if is_disposable(spec) else views.tasks.of(service.id):
+        volumes = private_volumes(spec, service.id, task.slot, spec.mode.slots) if not task.node_id else {}
+        if task.is_wanted and any(homes_of(views, volume) for volume in volumes):
+            return task.seen.error
+    return ""
 
 
 def split_releases(views: SwarmViews, spec: ServiceSpec) -> tuple[ServiceSpec, list[ReleaseVolume]]:

@@ -178,9 +178,14 @@ class SwarmViews(msgspec.Struct, frozen=True, kw_only=True):
     def require_protocol(self, protocol: int, feature: str) -> None:
         """Raise Rejected if the swarm's version is too low for a feature."""
         if protocol > self.protocol:
-            oldest = min(self.nodes, key=lambda state: state.description.protocol)
-            problem = f"needs version {protocol} of the swarm: upgrade or remove node {oldest.name or oldest.id} first"
-            raise refused("FailedPrecondition", f"{feature} {problem}")
+            raise refused("FailedPrecondition", self.about_protocol(protocol, feature))
+
+    def about_protocol(self, protocol: int, feature: str) -> str:
+        """Return which node is too old for a feature."""
+        oldest = min(self.nodes, key=lambda state: state.description.protocol)
+        return (
+            f"{feature} needs version {protocol} of the swarm: upgrade or remove node {oldest.name or oldest.id} first"
+        )
 
 
 def _only[S](states: Iterable[S]) -> S | None:

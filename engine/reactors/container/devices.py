@@ -4,7 +4,6 @@ from collections.abc import Sequence
 
 import msgspec
 
-from engine.aggregates.container.state import ContainerState
 from engine.aggregates.values.container.config import Device, DeviceRequest, HostConfig, Resources
 from engine.aggregates.values.container.security import is_privileged_inside, is_privileged_on_host
 from engine.drivers.interfaces.identities import HostDevices
@@ -42,11 +41,11 @@ class ContainerDevices:
         """Return the major and minor number of each block device that has a limit, by its path."""
         return {path: await self._devices.numbers(path) for path in limited_devices(resources)}
 
-    async def check(self, state: ContainerState) -> None:
+    async def check(self, host: HostConfig) -> None:
         """Check that the devices which a container names exist."""
-        for device in _mappings(state.host):
+        for device in _mappings(host):
             await self._devices.find(device.path_on_host, device.path_in_container, device.cgroup_permissions)
-        await self.edits(state.host.device_requests or ())
+        await self.edits(host.device_requests or ())
 
     async def edits(self, requests: Sequence[DeviceRequest]) -> cdi.Edits:
         """Return what must be added to a container's OCI spec for its device requests, such as `--gpus`.

@@ -37,6 +37,10 @@ class NodeCondition:
         """Infinite while there is no session with the leader."""
         self.has_routes = trio.Event()
         """Set when the router has first applied assignments. Saved ones count, because a reboot removes them."""
+        self.wanted_devices: tuple[str, ...] = ()
+        self.wanted_devices_changed = Notifier()
+        self.devices: tuple[str, ...] = ()
+        """Those of `wanted_devices` that the host has."""
         self.is_stranded = False
         """Whether the host has lost the address that the node advertises."""
         self.is_disk_full = False
@@ -58,6 +62,11 @@ class NodeCondition:
         if set(self.withdrawn).difference(before):
             self._report_now()
             self.withdrawals.notify()
+
+    def want_devices(self, names: tuple[str, ...]) -> None:
+        if names != self.wanted_devices:
+            self.wanted_devices = names
+            self.wanted_devices_changed.notify()
 
     @property
     def was_late(self) -> bool:

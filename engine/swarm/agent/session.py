@@ -143,7 +143,7 @@ class LeaderSession:
                 await self._session_ended.wait()
 
     def description(self) -> NodeDescription:
-        return replace(self._describe(), trust=self.identity.trust, protocol=PROTOCOL)
+        return replace(self._describe(), trust=self.identity.trust, protocol=PROTOCOL, devices=self.condition.devices)
 
     def health(self) -> HealthReport:
         """Return what the leader needs to know for this node's conditions."""

@@ -26,7 +26,7 @@ from engine.lib.concurrency.bulkhead import run_forever
 from engine.lib.concurrency.keyed_tasks import KeyedTasks
 from engine.lib.concurrency.waiting import Notifier, until_first
 from engine.lib.errors import DriverError, Rejected, ungrouped
-from engine.planning.swarm.assignment.items import AnyItem, Assigned, TaskItem
+from engine.planning.swarm.assignment.items import DEVICES, AnyItem, Assigned, DevicesItem, TaskItem
 from engine.raft.peers.frames import Frames, LogsHello, LogsRequest, Refusal, TasksHello
 from engine.raft.peers.task_frames import (
     ERROR_LENGTH_MAX,
@@ -176,6 +176,7 @@ class TaskAgent:
         self.attachments.assigned = assigned
         self.router.assign(assigned)
         self._volumes.assign(assigned)
+        self._condition.want_devices((assigned.get(DevicesItem, DEVICES) or DevicesItem()).names)
         self._executor.assign(assigned)
         self._changed.notify()
 

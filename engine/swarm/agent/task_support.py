@@ -7,6 +7,7 @@ import msgspec
 from engine.aggregates.values.swarm.cluster import NodeDescription
 from engine.operations.container.create import ContainerCreator
 from engine.planning.transactions import EphemeralRange
+from engine.reactors.container.devices import ContainerDevices
 from engine.reactors.container.networking.sandbox import ContainerNetwork
 from engine.reactors.image.reactor import ImageReactor
 from engine.reactors.network.local_networks import LocalNetworks
@@ -17,6 +18,7 @@ class TaskSupport(msgspec.Struct, frozen=True, kw_only=True):
     """What the agent uses of its engine. `describe` returns the node's hostname, resources and plugins."""
 
     creator: ContainerCreator
+    devices: ContainerDevices
     ephemeral: EphemeralRange
     images: ImageReactor
     network: ContainerNetwork

@@ -32,6 +32,7 @@ from engine.raft.core.messages import PeerID
 from engine.raft.force_new_cluster import force_new_cluster
 from engine.raft.peers.frames import SessionMessage
 from engine.swarm.agent.description import SelfDescription
+from engine.swarm.agent.device_watch import watch_devices
 from engine.swarm.agent.host_watch import report_routes, watch_conditions, watch_disk
 from engine.swarm.agent.task_agent import TaskAgent
 from engine.swarm.agent.task_support import TaskSupport
@@ -229,6 +230,9 @@ class RoleRunner:
                     )
                     run_forever(nursery, "host", partial(watch_conditions, self._store, condition, role.report_now))
                     run_forever(nursery, "routes", partial(report_routes, condition, role.report_now))
+                    run_forever(
+                        nursery, "devices", partial(watch_devices, self._support.devices, condition, role.report_now)
+                    )
                     self.agent = agent
                     has_started = True
                     task_status.started()

@@ -17,7 +17,7 @@ from engine.planning.container.create import Request
 from engine.planning.network.requests import CreateNetworkBody
 from engine.planning.swarm.assignment.assignments import Assignments
 from engine.planning.swarm.assignment.containers import container_request, task_files, with_volumes
-from engine.planning.swarm.assignment.items import PEERS, Assigned, FileItem, spec_key
+from engine.planning.swarm.assignment.items import PEERS, Assigned, FileItem, SpecItem, spec_key
 from engine.planning.swarm.assignment.node_network import plan_data_path
 from engine.planning.swarm.networks import create_swarm_network
 from engine.planning.swarm.templates import TaskTemplates

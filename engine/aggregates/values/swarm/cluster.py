@@ -30,6 +30,7 @@ ENCRYPTS_ARGUMENTS_SINCE = 3
 """An older manager would start a service's tasks with the placeholders."""
 BINDS_VOLUMES_SINCE = 3
 CHANGES_FILES_SINCE = 3
+HAS_DEVICES_SINCE = 3
 REPEATS_CHANGES_SINCE = 3
 """An older leader would decide a repeated change again."""
 OLDEST_PROTOCOL = 2
@@ -288,6 +289,8 @@ class NodeDescription(msgspec.Struct, frozen=True, kw_only=True):
     engine_id: str = ""
     volumes: tuple[int, ...] = ()
     """The `volume_mark` of each named volume that the node had when it joined or its engine started."""
+    devices: tuple[str, ...] = ()
+    """The node's devices, among those that services ask for."""
 
 
 def volume_mark(name: str) -> int:

@@ -6,7 +6,7 @@ from engine.aggregates.swarm.service import ServiceState, UpdateState
 from engine.aggregates.values.condition import Condition, Severity
 from engine.lib import shell
 from engine.planning.swarm.replicas import find_vacancies
-from engine.planning.swarm.volume_homes import WAITS
+from engine.planning.swarm.volume_homes import volume_wait
 from engine.projections.swarm.views import SwarmViews
 from engine.swarm.reactor import SwarmReactor
 
@@ -45,14 +45,13 @@ class ServiceCheck:
         filled, empty = find_vacancies(views, service)
         since = self._empty_since[service.id] = {slot: earlier.get(slot, now_ns) for slot in empty}
         if any(now_ns - since[slot] >= start_ns for slot, start_ns in empty.items()):
-            errors = (task.seen.error for task in views.tasks.of(service.id) if task.is_wanted and not task.node_id)
-            wait = next((error for error in errors if error.startswith(WAITS)), "")
+            wait = volume_wait(views, service)
             yield Condition(
                 kind="replicas",
                 subject=service.name,
                 severity=Severity.WARNING if filled else Severity.ERROR,
                 cause=f"service {service.name} has {filled} of {filled + len(empty)} replicas",
-                remedy=f"It is {wait}."
+                remedy=f"Its task says: {wait}."
                 if wait
                 else shell.message(
                     t"`docker service ps --no-trunc {service.name}` and `docker why {service.name}` show why."

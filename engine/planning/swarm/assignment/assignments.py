@@ -24,10 +24,12 @@ from engine.aggregates.values.swarm.data_path import DataPeer
 from engine.aggregates.values.swarm.service import PortConfig, Revision, ServiceSpec
 from engine.lib.errors import Rejected
 from engine.planning.swarm.assignment.items import (
+    DEVICES,
     PEERS,
     AnyItem,
     Backend,
     BackendsItem,
+    DevicesItem,
     FileItem,
     NetworkItem,
     PeersItem,
@@ -39,6 +41,7 @@ from engine.planning.swarm.assignment.items import (
     provided_key,
     spec_key,
 )
+from engine.planning.swarm.devices import wanted_devices
 from engine.planning.swarm.networks import data_address, data_version, other_addresses, tunnel_key, tunnel_version
 from engine.planning.swarm.templates import TaskTemplates
 from engine.planning.swarm.volumes import for_plugin
@@ -61,6 +64,7 @@ class Assignments:
         self._on_network: dict[str, dict[str, AnyItem]] = {}
         self._attached_networks: dict[str, set[str]] = {}
         self._peers_item = PeersItem()
+        self._devices = DevicesItem()
         self._networks: list[SwarmNetworkState] = []
         self._volumes: tuple[int, dict[NodeID, dict[str, AnyItem]]] = 0, {}
 
@@ -100,6 +104,8 @@ class Assignments:
             items |= self._on_network.get(network_id, {})
         if network_ids or self._ingress_ports:
             items[PEERS] = self._peers_item
+        if self._devices.names:
+            items[DEVICES] = self._devices
         return items | self._volume_items().get(node_id, {})
 
     def _volume_items(self) -> dict[NodeID, dict[str, AnyItem]]:
@@ -143,6 +149,8 @@ class Assignments:
             ]
             if (peers := _peers_item(views, self._networks, version)) != self._peers_item:
                 self._peers_item = peers
+        if revisions[2:3] != self._revisions[2:3]:
+            self._devices = DevicesItem(names=wanted_devices(views))
         self._on_network = {network.id: {network.id: NetworkItem(network=network)} for network in self._networks}
         self._ingress_ports = {}
         self._attached_networks = {}

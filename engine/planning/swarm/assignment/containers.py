@@ -45,6 +45,7 @@ from engine.lib.errors import Reason, Rejected
 from engine.planning.container.create import Request
 from engine.planning.swarm.assignment.items import Assigned, FileItem, NetworkItem, SpecItem, file_key, provided_key
 from engine.planning.swarm.confinement import confinement_options
+from engine.planning.swarm.devices import device_settings
 from engine.planning.swarm.networks import NODE_NETWORKS
 from engine.planning.swarm.templates import TaskTemplates
 
@@ -207,7 +208,7 @@ def with_volumes(request: Request, mounted: Sequence[tuple[str, bool]]) -> Reque
     """
     remaining = iter(mounted)
     mounts = []
-    devices = []
+    devices = list(request.host.devices or ())
     for mount in request.host.mounts or ():
         if mount.type != "cluster":
             mounts.append(mount)
@@ -229,7 +230,8 @@ def _host_config(spec: ServiceSpec) -> HostConfig:
     dns = container.dns_config or DNSConfig()
     swap = resources.swap_bytes
     lines = [line.split() for line in container.hosts]
-    return HostConfig(
+    return replace(
+        device_settings(spec),
         nano_cpus=limits.nano_cpus,
         memory=limits.memory_bytes,
         memory_swap=0 if swap is None else -1 if swap < 0 else limits.memory_bytes + swap,

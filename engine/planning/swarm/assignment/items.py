@@ -152,9 +152,16 @@ class PeersItem(_Item, frozen=True, kw_only=True):
     has_ipv6: bool = False
 
 
+class DevicesItem(_Item, frozen=True, kw_only=True):
+    """The devices that services ask for, which each node looks for. Its key is `DEVICES`."""
+
+    names: tuple[str, ...] = ()
+
+
+DEVICES = "devices"
 PEERS = "peers"
 RouteItem = NetworkItem | BackendsItem | PortsItem | PeersItem
-AnyItem = TaskItem | SpecItem | FileItem | VolumeItem | RouteItem
+AnyItem = TaskItem | SpecItem | FileItem | VolumeItem | DevicesItem | RouteItem
 
 
 def spec_key(task: TaskState) -> str:

@@ -31,6 +31,7 @@ from engine.aggregates.swarm.volume_home import BindVolume, ReleaseVolume, Volum
 from engine.aggregates.values.swarm.cluster import ID_BYTES, SECOND_NS, Availability, new_id
 from engine.aggregates.values.swarm.service import Revision, ServiceSpec, TaskID
 from engine.planning.swarm.constraints import broken_constraint, is_eligible
+from engine.planning.swarm.devices import missing_device
 from engine.planning.swarm.service_labels import is_disposable
 from engine.planning.swarm.specs import with_defaults
 from engine.planning.swarm.volume_homes import homes_of, private_volumes
@@ -191,7 +192,10 @@ class Draft:
     def may_fill(self, slot: str) -> bool:
         """Whether a slot (one replica) can get a new task now. For a global service, its node must be eligible."""
         spec = self.service.spec
-        return not spec.mode.is_global or is_eligible(self.views.nodes.get(slot), spec.placement)
+        if not spec.mode.is_global:
+            return True
+        node = self.views.nodes.get(slot)
+        return node is not None and is_eligible(node, spec.placement) and not missing_device(node, spec)
 
     def limited[T](self, items: Iterable[T]) -> Iterator[T]:
         """Yield items, but stop once the caller's loop has added STEP_COMMANDS commands to the draft.

@@ -19,6 +19,7 @@ from engine.aggregates.values.swarm.cluster import NodeDescription, NodeID
 from engine.aggregates.values.swarm.service import Amounts, DiscreteResource, Placement, ServiceSpec, TaskID
 from engine.lib.errors import Rejected
 from engine.planning.swarm.constraints import broken_constraint, has_platform, node_property, takes_tasks
+from engine.planning.swarm.devices import missing_device
 from engine.planning.swarm.networks import data_version, tunnel_key, tunnel_version
 from engine.planning.swarm.orchestration.allocator import AddressBook, allocate_endpoint
 from engine.planning.swarm.orchestration.draft import Draft
@@ -72,6 +73,7 @@ class Needs:
         self, spec: ServiceSpec, placement: Placement, networks: Sequence[NetworkSettings] = (), ip_version: int = 4
     ) -> None:
         self._ip_version = ip_version
+        self._spec = spec
         self.placement = placement
         self.volumes_on: Callable[[NodeState], tuple[VolumeAttachment, ...] | str] = lambda _: ()
         """Returns the cluster volumes that the next task would get on a node, or why it would not."""
@@ -112,6 +114,8 @@ class Needs:
             return "scheduling constraints not satisfied on {}"
         if not has_platform(node, placement):
             return "unsupported platform on {}"
+        if device := missing_device(node, self._spec):
+            return "missing device on {}: " + device
         if any(candidate.claimed[port] for port in self._ports):
             return "host-mode port already in use on {}"
         if 0 < placement.max_replicas <= candidate.replicas:
