@@ -6,10 +6,11 @@ import pytest
 import trio
 
 from tests.simulation.lives import IMAGE
+from tests.simulation.machine import Behaviour
 from tests.simulation.swarm.swarm import Refused, Swarm, must
 from tests.support.stories.services import create, places, set_availability, update
 from tests.support.stories.swarm_recovery import FOREVER, conditions
-from tests.support.stories.swarms import given
+from tests.support.stories.swarms import events, given
 
 
 def spec(name: str = "db", *constraints: str, source: str = "data", replicas: int = 1, **mount: Any) -> dict[str, Any]:
@@ -133,6 +134,19 @@ async def test_a_task_that_never_had_a_container_binds_nothing(swarm: Swarm) -> 
     await trio.sleep(60)
     await update(manager, "/services/db", spec("db", "node.hostname==host3"))
     assert places(swarm) == [second]
+
+
+@given(1, 1)
+async def test_a_removed_service_does_not_release_the_volume_of_its_successor(swarm: Swarm) -> None:
+    manager = swarm.leader
+    body = spec() | {"Labels": {"ishmael.volumes": "disposable"}}
+    body["TaskTemplate"]["ContainerSpec"]["Args"] = Behaviour(after_s=None, on_term=None).words
+    await create(manager, body)
+    await must(manager, "DELETE", "/services/db")
+    await create(manager, spec())
+    assert len(manager.manager.views.services) == 2
+    names = [recorded.event.NAME for recorded in events(manager) if recorded.kind == "volume_home"]
+    assert set(names) == {"volume_home.bound"}
 
 
 @given(1)

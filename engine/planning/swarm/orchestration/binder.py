@@ -16,12 +16,16 @@ def bind_volumes(draft: Draft) -> None:
     """Bind a volume when its task gets a node, and release it again if that task ends without a container."""
     if draft.views.protocol < BINDS_VOLUMES_SINCE:
         return
+    service = draft.service.name
+    if not draft.service.is_present and any(
+        other.is_present and other.name == service for other in draft.views.services
+    ):
+        return  # It was deployed again, and the homes are its successor's.
     users: dict[str, list[TaskState]] = {}
     for task in draft.tasks:
         for volume, is_writable in draft.private_volumes(task).items():
             if is_writable:
                 users.setdefault(volume, []).append(task)
-    service = draft.service.name
     for volume, tasks in users.items():
         if is_disposable(draft.service.spec):
             draft.change_home(ReleaseVolume(volume=volume, service=service, reason=f"it has the label {DISPOSABLE}"))
