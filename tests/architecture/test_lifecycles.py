@@ -32,6 +32,7 @@ LEDGERS = {
     "name",
     "ports",
     "prune",
+    "volume_home",
     "refusal",
     "segment",
 }

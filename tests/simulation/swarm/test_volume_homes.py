@@ -34,7 +34,8 @@ async def test_a_task_waits_for_its_drained_node_also_after_a_new_deployment(swa
     waiting = f"waiting for node {home.name}, which has the volume data: its availability is drain."
     assert places(swarm)[0].startswith(waiting)
     assert (await must(manager, "GET", f"/nodes/{home.status.node_id}"))["Status"]["Message"].startswith("drained")
-    await trio.sleep(90)
+    await conditions(manager)
+    await trio.sleep(35)
     assert "replicas" in await conditions(manager)
     assert any(waiting in condition.remedy for condition in manager.engine.conditions.current())
 
