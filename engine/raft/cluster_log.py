@@ -211,9 +211,9 @@ class ClusterLog:
             self._transport,
             self.application,
             draw=self._me.draw,
-            silence_s=self._me.silence_s,
             options=self._me.options,
         )
+        self.node.silence_s = self._me.silence_s
         self._snapshots = Snapshots(self.node, recorder, file, self._fetch_piece, self._me.compaction)
         return self.node
 

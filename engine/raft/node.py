@@ -123,7 +123,6 @@ class Node:
     Args:
         recorder: An open recorder, with or without a history.
         draw: Returns a random number below its argument.
-        silence_s: Returns how long a leader may be silent before it is replaced.
     """
 
     def __init__(
@@ -135,7 +134,6 @@ class Node:
         state: State,
         *,
         draw: Callable[[int], int],
-        silence_s: Callable[[], float],
         options: Options = Options(),  # noqa: B008 - a frozen value
     ) -> None:
         self.id = me
@@ -148,7 +146,8 @@ class Node:
             me, recorder.log(), recorder.configuration(), draw=draw, hard_state=self._hard_state, options=options
         )
         self._options = options
-        self._silence_s = silence_s
+        self.silence_s: Callable[[], float] = lambda: 0.0
+        """Returns how long a leader may be silent, if that is longer than an election timeout."""
         self._written_commit = self._hard_state.commit
         self._quiet_ticks = 0
         self._answered_at: dict[PeerID, float] = {}
@@ -445,7 +444,7 @@ class Node:
     async def _tick_forever(self) -> None:
         while True:
             await trio.sleep(TICK_S)
-            self._raft.patience_ticks = max(0, round(self._silence_s() / TICK_S) - self._options.election_ticks)
+            self._raft.patience_ticks = max(0, round(self.silence_s() / TICK_S) - self._options.election_ticks)
             self._raft.tick()
             self._quiet_ticks += 1
             self._reads.tick()

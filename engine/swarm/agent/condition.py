@@ -40,7 +40,7 @@ class NodeCondition:
         self.wanted_devices: tuple[str, ...] = ()
         self.wanted_devices_changed = Notifier()
         self.devices: tuple[str, ...] = ()
-        """Those of `wanted_devices` that the host has."""
+        """The wanted devices that the host has."""
         self.is_stranded = False
         """Whether the host has lost the address that the node advertises."""
         self.is_disk_full = False

@@ -37,11 +37,6 @@ _CHANGES = {
 }
 
 
-def _may_bind(state: service.ServiceState, volume: str, tasks: Sequence[TaskState]) -> bool:
-    slots = {task_state.slot for task_state in tasks if task_state.service_id == state.id}
-    return any(volume in private_volumes(state.spec, state.id, slot, state.spec.mode.slots) for slot in slots)
-
-
 class TaskExplainer:
     """Explains services and tasks, and leaves the other objects of a swarm to a SwarmExplainer."""
 
@@ -110,6 +105,14 @@ class TaskExplainer:
         cpus = [f"{reserved.nano_cpus / 1e9:g} CPUs"] if reserved.nano_cpus else []
         memory = [f"{human_size(reserved.memory_bytes)} of memory"] if reserved.memory_bytes else []
         return ", ".join((*spec.placement.constraints, *cpus, *memory))
+
+    def _binding(self, state: service.ServiceState, tasks: Sequence[TaskState]) -> str:
+        """Return which volume keeps a service's task on a node; "" if none does."""
+        for slot in sorted({task_state.slot for task_state in tasks}):
+            for volume in private_volumes(state.spec, state.id, slot, state.spec.mode.slots):
+                if home := state_of(self._log, volume_home.DECIDER, volume).homes.get(state.name):
+                    return about_binding(state.name, volume, home.hostname)
+        return ""
 
     def _crash_loop(self, state: TaskState) -> str:
         """Return why a task waits longer than its restart policy says; "" if it does not."""
@@ -181,13 +184,7 @@ class TaskExplainer:
         mode = state.spec.mode
         if not state.is_present:
             return self._swarm.explanation_of(history, f"{change}.")
-        states = living_at(self._log, [task.DECIDER, volume_home.DECIDER], self._log.head)
-        living: list[TaskState] = states.living("task")
-        bindings = (
-            about_binding(state.name, volume.volume, volume.homes[state.name].hostname)
-            for volume in states.living("volume_home")
-            if state.name in volume.homes and _may_bind(state, volume.volume, living)
-        )
+        living: list[TaskState] = living_at(self._log, [task.DECIDER], self._log.head).living("task")
         tasks = [candidate for candidate in living if candidate.service_id == state.id]
         goal = Phase.COMPLETE if mode.is_job else Phase.RUNNING
         wanted = [task_state for task_state in tasks if task_state.is_wanted]
@@ -233,7 +230,7 @@ class TaskExplainer:
             ("other tasks", " ".join(troubles[1:TASKS_MAX])),
             ("crash loop", next(filter(None, map(self._crash_loop, tasks)), "")),
             ("requires", next(filter(None, requirements), "")),
-            ("volume", next(bindings, "")),
+            ("volume", self._binding(state, tasks)),
             ("last ended", self._outcome(ended) if ended and self._outcome(ended) not in troubles else ""),
             ("update", state.update.message if state.update else ""),
             ("last change", change),
