@@ -64,6 +64,8 @@ def of_swarm(event: Event) -> str:
             return f"advertises {event.address} now"
         case membership.MembershipDiskRecovered():
             return "can write to its disk again"
+        case membership.MembershipExecForwarded():
+            return f"forwarded exec {event.exec_id[:12]} to task {event.task_id} on node {event.node_id}"
         case membership.MembershipMoved():
             return f"advertises {event.addresses.advertise} to its swarm now"
         case node.NodeReplicationChanged():

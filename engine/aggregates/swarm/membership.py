@@ -12,7 +12,9 @@ import msgspec
 from msgspec.structs import replace
 
 from engine.aggregates.decider import Command, Decider, Event, Retention
+from engine.aggregates.values.ids import ExecID
 from engine.aggregates.values.swarm.cluster import ForkPoint, NodeID, SwarmID
+from engine.aggregates.values.swarm.service import TaskID
 from engine.lib.errors import Reason, Rejected
 
 SELF = "self"
@@ -175,6 +177,14 @@ class ReportSwarmChange(MembershipCommand, frozen=True, kw_only=True):
     report: str = ""
 
 
+class ReportTaskExec(MembershipCommand, frozen=True, kw_only=True):
+    """Report that a task's node has created an exec for a client of this manager."""
+
+    exec_id: ExecID
+    task_id: TaskID
+    node_id: NodeID
+
+
 class MembershipJoined(Event, frozen=True, kw_only=True):
     NAME: ClassVar[str] = "membership.joined"
     at: int
@@ -290,6 +300,15 @@ class ClusterChanged(Event, frozen=True, kw_only=True):
     report: str = ""
 
 
+class MembershipExecForwarded(Event, frozen=True, kw_only=True):
+    """A client of this manager has created an exec in a task. The log of the task's node has the command."""
+
+    NAME: ClassVar[str] = "membership.exec_forwarded"
+    exec_id: ExecID
+    task_id: TaskID
+    node_id: NodeID
+
+
 MembershipEvent = (
     MembershipJoined
     | MembershipRoleChanged
@@ -303,6 +322,7 @@ MembershipEvent = (
     | MembershipDiskRecovered
     | MembershipLeft
     | ClusterChanged
+    | MembershipExecForwarded
 )
 
 
@@ -323,6 +343,7 @@ TRANSITIONS: dict[tuple[MembershipStatus, type[Event]], tuple[MembershipStatus, 
     (MembershipStatus.JOINED, MembershipLogRewound): (MembershipStatus.JOINED, "cluster reactor"),
     (MembershipStatus.JOINED, MembershipDiskRecovered): (MembershipStatus.JOINED, "cluster reactor"),
     (MembershipStatus.JOINED, ClusterChanged): (MembershipStatus.JOINED, "cluster reactor"),
+    (MembershipStatus.JOINED, MembershipExecForwarded): (MembershipStatus.JOINED, "user"),
     (MembershipStatus.JOINED, MembershipLeft): (MembershipStatus.NONE, "user"),
 }
 
@@ -390,7 +411,7 @@ def evolve(state: MembershipState, event: MembershipEvent) -> MembershipState:
             return replace(state, recovering=event.recovering)
         case MembershipLogRewound():
             return replace(state, forwarded_position=min(state.forwarded_position, event.position))
-        case MembershipDiskRecovered():
+        case MembershipDiskRecovered() | MembershipExecForwarded():
             return state
         case MembershipLeft():
             return MembershipState()
@@ -411,6 +432,7 @@ MembershipCommands = (
     | ReportDiskRecovered
     | LeaveSwarm
     | ReportSwarmChange
+    | ReportTaskExec
 )
 
 
@@ -418,7 +440,7 @@ def decide(state: MembershipState, command: MembershipCommands) -> tuple[Event, 
     if isinstance(command, ReportJoined):
         return _join(state, command)
     if not state.joined:
-        if isinstance(command, LeaveSwarm):
+        if isinstance(command, LeaveSwarm | ReportTaskExec):
             raise Rejected(Reason.UNAVAILABLE, NOT_JOINED)
         return ()
     match command:
@@ -442,6 +464,8 @@ def decide(state: MembershipState, command: MembershipCommands) -> tuple[Event, 
             return (MembershipLogRewound(position=command.position),)
         case ReportDiskRecovered():
             return (MembershipDiskRecovered(full_at=command.full_at),)
+        case ReportTaskExec(exec_id=exec_id, task_id=task_id, node_id=node_id):
+            return (MembershipExecForwarded(exec_id=exec_id, task_id=task_id, node_id=node_id),)
         case LeaveSwarm():
             return (MembershipLeft(at=command.at),)
         case ReportSwarmChange():
