@@ -72,7 +72,7 @@ from engine.reactors.volume.mounts import VolumeMounts
 from engine.reactors.volume.plugin_volumes import PluginVolumes
 from engine.reactors.volume.reactor import VolumeReactor
 from engine.reactors.volume.snapshots import SnapshotReactor
-from engine.swarm.agent.task_support import TaskSupport
+from engine.swarm.agent.task_support import TaskApiSlot, TaskSupport
 from engine.swarm.reactor import LoadSwarm, SwarmReactor
 
 if TYPE_CHECKING:
@@ -210,6 +210,7 @@ class Reactors:
         drivers = self._drivers
         config = self._settings.config
         host = self._settings.host
+        self.task_api = TaskApiSlot()
         support = TaskSupport(
             creator=self.creator,
             devices=self.parts.devices,
@@ -219,6 +220,7 @@ class Reactors:
             local_networks=self._local_networks,
             plugins=self.plugins,
             describe=describe_node,
+            api=self.task_api,
         )
         self.swarm = SwarmReactor(store, node_drivers(drivers), config.data_root, support, loaders.swarm)
         for_steps = step_drivers(drivers)

@@ -16,8 +16,21 @@ from engine.drivers.interfaces.logs import LogEntry, LogQuery
 from engine.planning.swarm.membership import InitSwarm, JoinSwarm, Rotations, SigningRoot, SwarmStatus
 
 if TYPE_CHECKING:  # loaded only by a manager
+    from engine.aggregates.swarm.task import TaskState
     from engine.planning.swarm.assignment.items import Assigned
     from engine.projections.swarm.views import SwarmViews
+
+
+class TaskConnection(Protocol):
+    """Carries HTTP between a manager and a task's node (engine/raft/peers/tunnel.py). Methods raise PeerGone."""
+
+    async def send(self, data: bytes) -> None: ...
+
+    async def send_eof(self) -> None: ...
+
+    async def receive(self) -> bytes:
+        """Return the next bytes, or b"" once at their end. A later call waits until the connection fails."""
+        ...
 
 
 class SwarmManager(Protocol):
@@ -58,6 +71,13 @@ class SwarmManager(Protocol):
         """Yield the log lines of a service's tasks, or of a single task, from all nodes.
 
         Raises DriverError if some of the logs could not be read.
+        """
+        ...
+
+    def connect_to_task(self, task: TaskState, actor: str) -> AbstractAsyncContextManager[TaskConnection]:
+        """Open a connection on which the task's node serves inspections of the task's container, and execs in it.
+
+        Raises Rejected if the node cannot be reached. `actor` is the client, for the node's log.
         """
         ...
 

@@ -12,8 +12,9 @@ small. `send` and `receive` have no deadline; their callers set one. Does not kn
 | `SessionHello` | each node, to the leader | `Report` one way, `SessionMessage`, `ReportAck` or `Refusal` back |
 | `RelayHello` | a follower, to the leader | the frames of another node's session |
 | `TasksHello` | each node, to any manager | assignments one way, reports of tasks the other (task_frames.py) |
-| `LogsRequest` | a manager | nothing | | `LogsHello` | a node, to the manager that wants its logs | `LogLines` one way,
-receipts the other |
+| `LogsRequest`, `ExecRequest` | a manager | nothing |
+| `LogsHello` | a node, to the manager that wants its logs | `LogLines` one way, receipts the other |
+| `ExecHello` | a node, to the manager that wants to reach its task | a request of the API, in a tunnel (tunnel.py) |
 """
 
 import enum
@@ -207,6 +208,31 @@ class LogsHello(msgspec.Struct, frozen=True, array_like=True, tag=True):
     subscription: str
 
 
+class ExecRequest(msgspec.Struct, frozen=True, array_like=True, tag=True):
+    """Asks a node to connect to the manager at the address, and to serve a request about a task's container.
+
+    Attributes:
+        actor: The manager and its client, for the node's log.
+    """
+
+    key: str
+    address: str
+    task_id: TaskID
+    actor: str
+    nodes: tuple[NodeID, ...] = ()
+    history: str = ""
+
+
+class ExecHello(msgspec.Struct, frozen=True, array_like=True, tag=True):
+    """Opens the connection on which a node answers an `ExecRequest`."""
+
+    key: str
+
+
+NodeRequest = LogsRequest | ExecRequest
+AgentHello = TasksHello | LogsHello | ExecHello
+
+
 class ReportAck(msgspec.Struct, frozen=True, array_like=True, tag="Heard"):
     """The reply to a report if the session message is unchanged.
 
@@ -328,17 +354,7 @@ class Refusal(msgspec.Struct, frozen=True, array_like=True, tag="Refused"):
         return PeerGone(self.message) if self.exclusion is None else ExcludedError(self.exclusion, self.message)
 
 
-FirstFrame = (
-    RootRequest
-    | JoinRequest
-    | RaftHello
-    | CallsHello
-    | SessionHello
-    | RelayHello
-    | TasksHello
-    | LogsRequest
-    | LogsHello
-)
+FirstFrame = RootRequest | JoinRequest | RaftHello | CallsHello | SessionHello | RelayHello | AgentHello | NodeRequest
 FIRST_FRAME: msgspec.msgpack.Decoder[FirstFrame] = msgspec.msgpack.Decoder(FirstFrame)
 ROOT_REPLY: msgspec.msgpack.Decoder[RootReply | Refusal] = msgspec.msgpack.Decoder(RootReply | Refusal)
 REFUSAL: msgspec.msgpack.Decoder[Refusal] = msgspec.msgpack.Decoder(Refusal)

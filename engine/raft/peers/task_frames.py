@@ -9,7 +9,7 @@ from engine.aggregates.swarm.task import Observation
 from engine.aggregates.values.swarm.service import TaskID
 from engine.lib.errors import Reason
 from engine.planning.swarm.assignment.items import AnyItem
-from engine.raft.peers.frames import LogsRequest, Refusal
+from engine.raft.peers.frames import NodeRequest, Refusal
 
 QUIET_S = 5.0
 """A manager sends a frame at least this often, because the kernel of a frozen one would keep the connection open."""
@@ -85,7 +85,7 @@ class LogLines(msgspec.Struct, frozen=True, array_like=True, tag=True):
     error: str = ""
 
 
-ToNode = ItemChanges | AttachmentReply | LogsRequest | Refusal
+ToNode = ItemChanges | AttachmentReply | NodeRequest | Refusal
 TO_NODE: msgspec.msgpack.Decoder[ToNode] = msgspec.msgpack.Decoder(ToNode)
 FromNode = TaskReports | AttachmentReport | VolumeReport
 FROM_NODE: msgspec.msgpack.Decoder[FromNode] = msgspec.msgpack.Decoder(FromNode)

@@ -1,4 +1,4 @@
-"""How a node's agent reaches a manager, to get its assignments and to send logs."""
+"""How a node's agent reaches a manager, to get its assignments, send logs and serve execs."""
 
 import itertools
 from typing import Protocol
@@ -7,14 +7,14 @@ from engine.aggregates.catalog import MEMBERSHIP
 from engine.aggregates.swarm.membership import SELF
 from engine.eventlog.store import StateStore
 from engine.lib.errors import DriverError
-from engine.raft.peers.frames import Frames, LogsHello, TasksHello
+from engine.raft.peers.frames import AgentHello, Frames
 from engine.swarm.identity import NodeIdentity
 
 
 class ManagerAccess(Protocol):
     """Opens connections to managers. A manager serves its own agent without the network."""
 
-    async def connect(self, hello: TasksHello | LogsHello, address: str = "") -> Frames:
+    async def connect(self, hello: AgentHello, address: str = "") -> Frames:
         """Open a connection to the manager at the address, or to any. Raises DriverError."""
         ...
 
@@ -27,7 +27,7 @@ class RemoteManagers:
         self._identity = identity
         self._attempts = itertools.count(store.entropy.below(1 << 16))
 
-    async def connect(self, hello: TasksHello | LogsHello, address: str = "") -> Frames:
+    async def connect(self, hello: AgentHello, address: str = "") -> Frames:
         membership = self._store.log.state(MEMBERSHIP, SELF)
         others = [manager for manager in membership.managers if manager != membership.addresses.advertise]
         addresses = [address] if address else others

@@ -27,7 +27,7 @@ from engine.lib.concurrency.keyed_tasks import KeyedTasks
 from engine.lib.concurrency.waiting import Notifier, until_first
 from engine.lib.errors import DriverError, Rejected, ungrouped
 from engine.planning.swarm.assignment.items import DEVICES, AnyItem, Assigned, DevicesItem, TaskItem
-from engine.raft.peers.frames import Frames, LogsHello, LogsRequest, Refusal, TasksHello
+from engine.raft.peers.frames import ExecHello, ExecRequest, Frames, LogsHello, LogsRequest, Refusal, TasksHello
 from engine.raft.peers.task_frames import (
     ERROR_LENGTH_MAX,
     QUIET_S,
@@ -38,6 +38,7 @@ from engine.raft.peers.task_frames import (
     TaskReports,
     ToNode,
 )
+from engine.raft.peers.tunnel import open_tunnel
 from engine.swarm.agent.attachments import NodeAttachments
 from engine.swarm.agent.condition import NodeCondition
 from engine.swarm.agent.executor import Executor, local_tasks, remove_task
@@ -166,6 +167,8 @@ class TaskAgent:
                     self.attachments.handle_answer(message)
                 case LogsRequest():
                     self._keyed_tasks.start(("logs", message.subscription), partial(self._send_logs, message))
+                case ExecRequest():
+                    self._keyed_tasks.start(("exec", message.key), partial(self._serve_exec, message))
                 case Refusal():
                     raise DriverError("get assignments", message.message)
 
@@ -204,6 +207,14 @@ class TaskAgent:
 
     def _has_ended(self, task_id: str) -> bool:
         return task_id in self._tasks and self._tasks[task_id].task.has_ended
+
+    async def _serve_exec(self, request: ExecRequest) -> None:
+        if (serve := self._support.api.serve) is None:
+            return  # The manager asks again.
+        with contextlib.suppress(DriverError):
+            frames = await self._managers.connect(ExecHello(request.key), request.address)
+            async with contextlib.aclosing(frames), open_tunnel(frames) as tunnel:
+                await serve(tunnel, request.task_id, request.actor)
 
     async def _send_logs(self, request: LogsRequest) -> None:
         with contextlib.suppress(DriverError):  # The client has left, or the manager asks again.

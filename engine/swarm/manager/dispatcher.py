@@ -30,7 +30,7 @@ from engine.planning.swarm.constraints import takes_tasks
 from engine.planning.swarm.specs import require
 from engine.projections.swarm.views import SwarmViews
 from engine.raft.cluster_log import NO_LEADER, ClusterLog
-from engine.raft.peers.frames import Frames, LogsRequest
+from engine.raft.peers.frames import Frames, NodeRequest
 from engine.raft.peers.task_frames import (
     ERROR_LENGTH_MAX,
     FROM_NODE,
@@ -138,7 +138,7 @@ class Dispatcher:
             else:
                 await self._log.node.changed.wait()
 
-    def ask_for_logs(self, request: LogsRequest) -> None:
+    def pass_on(self, request: NodeRequest) -> None:
         """Pass the request on to those of its nodes that this manager serves."""
         for link in filter(None, map(self._links.get, request.nodes)):
             link.post(replace(request, nodes=()))

@@ -11,7 +11,6 @@ from functools import partial
 import trio
 from msgspec.structs import replace
 
-from engine.aggregates.swarm.membership import MembershipState
 from engine.aggregates.swarm.node import NodeStatus
 from engine.aggregates.swarm.task import TaskState
 from engine.aggregates.values.swarm.cluster import ID_BYTES, TASK_LABEL, NodeID, new_id
@@ -21,18 +20,14 @@ from engine.lib.entropy import Entropy
 from engine.lib.errors import DriverError
 from engine.lib.gocompat.rfc3339 import fixed_time
 from engine.planning.swarm.assignment.containers import NODE_LABEL, SERVICE_LABEL
-from engine.projections.swarm.views import SwarmViews
-from engine.raft.core.messages import PeerID
 from engine.raft.peers.frames import Frames, LogsRequest
 from engine.raft.peers.task_frames import ERROR_LENGTH_MAX, LOG_LINES, LogLines
-from engine.swarm.manager.directory import ManagerDirectory
 from engine.swarm.manager.dispatcher import Dispatcher
+from engine.swarm.manager.node_requests import ANSWER_S, RETRY_S, ask_nodes
+from engine.swarm.manager.replica import Replica
 
 ERRORS_MAX = 20
 TIME_LENGTH = 40
-RETRY_S = 1.0
-ANSWER_S = 5.0
-"""Without `follow`, the logs of a node that has not connected by then are reported as missing."""
 
 
 class _Subscription:
@@ -57,17 +52,10 @@ class _Subscription:
 class LogBroker:
     """Gathers the logs of tasks from their nodes."""
 
-    def __init__(
-        self,
-        membership: MembershipState,
-        views: SwarmViews,
-        directory: ManagerDirectory,
-        dispatcher: Dispatcher,
-        entropy: Entropy,
-    ) -> None:
-        self._membership = membership
-        self._views = views
-        self._directory = directory
+    def __init__(self, replica: Replica, dispatcher: Dispatcher, entropy: Entropy) -> None:
+        self._replica = replica
+        self._membership = replica.membership
+        self._views = replica.views
         self._entropy = entropy
         self._dispatcher = dispatcher
         self._subscriptions: dict[str, _Subscription] = {}
@@ -147,22 +135,12 @@ class LogBroker:
                     resume = subscription.resume = {
                         key: at for key, at in subscription.resume.items() if views.tasks.get(key)
                     }
-                    self._request_logs(replace(request, nodes=tuple(nodes), resume=dict(resume)), nursery)
+                    missing = replace(request, nodes=tuple(nodes), resume=dict(resume))
+                    ask_nodes(self._replica, self._dispatcher, missing, nursery)
                 with trio.move_on_after(RETRY_S):
                     while is_incomplete():
                         await subscription.changed.next.wait()
             nursery.cancel_scope.cancel()
-
-    def _request_logs(self, request: LogsRequest, nursery: trio.Nursery) -> None:
-        async def forward(peer: PeerID) -> None:
-            with trio.move_on_after(ANSWER_S), contextlib.suppress(DriverError):  # It is asked again.
-                async with contextlib.aclosing((await self._directory.dial(peer)).frames) as frames:
-                    await frames.send(request)
-
-        self._dispatcher.ask_for_logs(request)
-        for node in self._views.nodes:
-            if node.peer and node.id != self._membership.node_id:
-                nursery.start_soon(forward, PeerID(node.peer))
 
     async def serve(self, frames: Frames, node_id: NodeID, key: str) -> None:
         """Take a node's lines until they end, or the client leaves. Raises PeerGone."""

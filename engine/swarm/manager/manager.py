@@ -14,6 +14,7 @@ from engine.aggregates.decider import Cause, Command, Decider
 from engine.aggregates.swarm.cluster import SwarmState
 from engine.aggregates.swarm.membership import SELF
 from engine.aggregates.swarm.node import NodeState
+from engine.aggregates.swarm.task import TaskState
 from engine.aggregates.values.encrypted import EncryptedValue
 from engine.aggregates.values.swarm.cluster import NodeDescription
 from engine.drivers.interfaces.logs import LogEntry, LogQuery
@@ -24,6 +25,7 @@ from engine.planning.swarm.membership import PORT, split_address
 from engine.raft.cluster_log import NO_LEADER
 from engine.raft.peers.frames import OLD_HISTORY, REMOVED, Exclusion
 from engine.raft.peers.server import PeerServer
+from engine.raft.peers.tunnel import Tunnel
 from engine.swarm.agent.session import LeaderSession, MessageHandler
 from engine.swarm.drivers import NodeDrivers
 from engine.swarm.identity import NodeIdentity
@@ -251,6 +253,10 @@ class Manager:
     ) -> AsyncGenerator[list[LogEntry]]:
         """See `LogBroker.read`."""
         return self.manager_access.logs.read(service_id, task_id, query, nursery)
+
+    def connect_to_task(self, task: TaskState, actor: str) -> contextlib.AbstractAsyncContextManager[Tunnel]:
+        """See `ExecBroker.connect`."""
+        return self.manager_access.execs.connect(task, actor)
 
     def seal(self, value: bytes) -> EncryptedValue:
         """Encrypt a value for the swarm's log."""

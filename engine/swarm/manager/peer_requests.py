@@ -21,6 +21,8 @@ from engine.raft.peers.frames import (
     CallsHello,
     ExcludedError,
     Exclusion,
+    ExecHello,
+    ExecRequest,
     FirstFrame,
     JoinRequest,
     LogsHello,
@@ -87,11 +89,11 @@ class PeerRequests:
             case CallsHello():
                 self._check_manager(connection.identity, first.history)
                 await self._answer_calls(first, connection)
-            case TasksHello() | LogsHello():
+            case TasksHello() | LogsHello() | ExecHello():
                 await self._tasks.serve(first, connection.frames, self._check_member(connection.identity).node_id)
-            case LogsRequest():
+            case LogsRequest() | ExecRequest():
                 self._check_manager(connection.identity, first.history)
-                self._tasks.dispatcher.ask_for_logs(first)
+                self._tasks.dispatcher.pass_on(first)
             case SessionHello():
                 await self._serve_session(first, connection)
             case RelayHello():

@@ -1,4 +1,4 @@
-"""What every manager does for the agents of nodes, its own included: it serves assignments and receives logs."""
+"""What every manager does for the agents of nodes, its own included: assignments, logs and execs."""
 
 import contextlib
 
@@ -10,11 +10,12 @@ from engine.eventlog.cluster_keys import ValueCipher
 from engine.eventlog.store import StateStore
 from engine.lib.concurrency.bulkhead import Bulkhead, run_forever
 from engine.lib.errors import DriverError
-from engine.raft.peers.frames import Frames, LogsHello, TasksHello
+from engine.raft.peers.frames import AgentHello, ExecHello, Frames, LogsHello
 from engine.raft.peers.loopback import loopback
 from engine.swarm.agent.manager_access import RemoteManagers
 from engine.swarm.identity import NodeIdentity
 from engine.swarm.manager.dispatcher import Dispatcher
+from engine.swarm.manager.exec_broker import ExecBroker
 from engine.swarm.manager.log_broker import LogBroker
 from engine.swarm.manager.replica import Replica
 from engine.swarm.manager.secret_plugins import SecretPlugins
@@ -24,7 +25,7 @@ LOCAL_LOG_S = 3.0
 
 
 class TaskServer:
-    """Runs the dispatcher and the log broker. Implements `ManagerAccess` for the local agent."""
+    """Runs the dispatcher and the brokers of logs and execs. Implements `ManagerAccess` for the local agent."""
 
     def __init__(
         self, store: StateStore, plugins: Plugins, replica: Replica, identity: NodeIdentity, cipher: ValueCipher
@@ -34,7 +35,8 @@ class TaskServer:
         self._nursery: trio.Nursery
         secrets = SecretPlugins(plugins, replica.views)
         self.dispatcher = Dispatcher(replica.log, replica.views, cipher.decrypt, store.clock, secrets)
-        self.logs = LogBroker(replica.membership, replica.views, replica.directory, self.dispatcher, store.entropy)
+        self.logs = LogBroker(replica, self.dispatcher, store.entropy)
+        self.execs = ExecBroker(replica, self.dispatcher, store.entropy)
 
     def start(self, nursery: trio.Nursery) -> None:
         self._nursery = nursery
@@ -46,14 +48,16 @@ class TaskServer:
         finally:
             self.logs.close()
 
-    async def serve(self, hello: TasksHello | LogsHello, frames: Frames, node_id: NodeID) -> None:
+    async def serve(self, hello: AgentHello, frames: Frames, node_id: NodeID) -> None:
         """Serve a node's connection until it ends. Raises DriverError."""
         if isinstance(hello, LogsHello):
             await self.logs.serve(frames, node_id, hello.subscription)
+        elif isinstance(hello, ExecHello):
+            await self.execs.serve(frames, node_id, hello.key)
         else:
             await self.dispatcher.serve(frames, node_id)
 
-    async def connect(self, hello: TasksHello | LogsHello, address: str = "") -> Frames:
+    async def connect(self, hello: AgentHello, address: str = "") -> Frames:
         """Connect the local agent to this manager, or to another one if the leader's entries do not arrive here."""
         if address not in ("", self._replica.membership.addresses.advertise):
             return await self._other_managers.connect(hello, address)
@@ -70,7 +74,7 @@ class TaskServer:
             return True
         return False
 
-    async def _serve_local_agent(self, hello: TasksHello | LogsHello, frames: Frames) -> None:
+    async def _serve_local_agent(self, hello: AgentHello, frames: Frames) -> None:
         with Bulkhead("own node").contain(), contextlib.suppress(DriverError):
             async with contextlib.aclosing(frames):
                 await self.serve(hello, frames, self._replica.membership.node_id)
