@@ -13,6 +13,14 @@ UNKNOWN = "system.unknown"
 """The request matched no route."""
 CREATE, HOST_USERNS = "container.create", "container.host-userns"
 """The second is needed in addition for `--userns=host` or `idmap`, if containers get a user namespace by default."""
+INSPECT, CREATE_EXEC = "container.inspect", "container.exec"
+EXEC_ACTIONS = frozenset({"exec.start", "exec.inspect", "exec.resize", "exec.kill"})
+TASK_ACTIONS = EXEC_ACTIONS | {INSPECT, CREATE_EXEC}
+SWARM_EXEC = "swarm.exec"
+"""Needed in addition to each of `TASK_ACTIONS` that a manager forwards to a task's node.
+
+It is not `task.exec`, because a rule for `task.*` allows only reading.
+"""
 _IRREGULAR = {
     "GET _ping": PING,
     "GET version": "system.version",

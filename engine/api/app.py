@@ -28,6 +28,7 @@ from engine.api.routes.container import (
 from engine.api.routes.image import images, registry, transfers
 from engine.api.routes.swarm import nodes, secrets, services, swarm
 from engine.api.routes.system import diagnosis, disk_usage, drift, events, info, supervisor, why
+from engine.api.tasks.gate import TaskGate
 from engine.api.upgrade_gate import UpgradeGate
 from engine.eventlog.store import StateStore
 from engine.version import parse_min_api_version
@@ -45,6 +46,7 @@ def create_app(backends: Backends) -> EngineApp:
         UpgradeGate(backends.upgrade_sessions, backends.store.views),
         RestoreGate(backends.store.views.backups),
     )
+    app.before_request(TaskGate(backends.store, backends.execs, backends.swarm).answer)
     for blueprint in blueprints(backends):
         app.register_blueprint(blueprint)
     return app
@@ -73,15 +75,12 @@ def blueprints(backends: Backends) -> tuple[Blueprint, ...]:
             backends.refusals,
             settings,
         ),
-        inspect.blueprint(
-            store, settings, backends.sizes, backends.recent_health, backends.execs, backends.inspect_drivers
-        ),
+        *exec_blueprints(backends),
         update.blueprint(backends.containers, settings),
         streams.blueprint(backends.containers, backends.console, backends.stats),
         attach.blueprint(backends.console, backends.logs),
         logs.blueprint(backends.containers, backends.logs, store.clock),
         files.blueprint(backends.files),
-        execs.blueprint(backends.execs, store.clock),
         checkpoints.blueprint(backends.checkpoints),
         commit.blueprint(store, backends.images, backends.files, can_pause=config.can_pause),
         images.blueprint(store, backends.images, backends.image_removals, config),
@@ -106,6 +105,17 @@ def blueprints(backends: Backends) -> tuple[Blueprint, ...]:
         services.blueprint(
             backends.swarm, store.clock, backends.nursery, backends.creation.closed_ports.service_warnings
         ),
+    )
+
+
+def exec_blueprints(backends: Backends) -> tuple[Blueprint, ...]:
+    """Return the routes that `docker exec` uses, which a node also serves to its swarm's managers."""
+    store = backends.store
+    return (
+        inspect.blueprint(
+            store, backends.settings, backends.sizes, backends.recent_health, backends.execs, backends.inspect_drivers
+        ),
+        execs.blueprint(backends.execs, store.clock),
     )
 
 

@@ -68,6 +68,7 @@ GROUPS = (
     ActionGroup(
         Risk.ROOT, "plugin.create plugin.pull plugin.upgrade plugin.set plugin.enable", "A plugin can be privileged."
     ),
+    ActionGroup(Risk.ROOT, "swarm.exec", "It runs commands in the tasks of all nodes, also in privileged ones."),
     ActionGroup(Risk.ROOT, "swarm.join", "The managers of that swarm can run any container here."),
     ActionGroup(
         Risk.ROOT,

@@ -24,7 +24,7 @@ from engine.aggregates.system.daemon import ReportReloaded, ReportSupervisorRepl
 from engine.aggregates.system.imports import ReportImport
 from engine.aggregates.values.drift import Outcome
 from engine.aggregates.values.swarm.cluster import NodeDescription
-from engine.api.app import create_app
+from engine.api.app import create_app, exec_blueprints
 from engine.api.authorization.gate import Gate
 from engine.api.http.app import EngineApp, Middleware
 from engine.api.risks import DELETING
@@ -78,6 +78,7 @@ from engine.reactors.network.subnet_conflicts import subnet_conflicts
 from engine.reactors.plugin.nri import NriManager
 from engine.reactors.settings import LiveSettings
 from engine.version import ENGINE_VERSION
+lazy from engine.api.tasks.serving import TaskApi
 
 if TYPE_CHECKING:
     from engine.daemon.monitoring.metrics import Metrics
@@ -219,6 +220,8 @@ class Engine:
         self.app = create_app(self._backends)
         self.app.check_root = self._drivers.disks.check_root
         self.app.before_change = self._make_room
+        task_api = cache(lambda: TaskApi(self._backends, exec_blueprints(self._backends), self.app))
+        self._reactors.task_api.serve = lambda connection, task_id, actor: task_api().serve(connection, task_id, actor)
         if self._loaders.tracer is not None:
             self._tracing = start_tracing(
                 self.store, nursery, os.environ, self._loaders.tracer, self._reactors.builds.span_readers

@@ -4,7 +4,7 @@ import re
 from collections.abc import Iterator
 from pathlib import Path
 
-from engine.api.actions import CREATE, FURTHER_ACTIONS, HOST_USERNS, action_of
+from engine.api.actions import CREATE, FURTHER_ACTIONS, HOST_USERNS, SWARM_EXEC, TASK_ACTIONS, action_of
 from engine.api.risks import GROUPS, Risk
 from scripts.outline import outline
 
@@ -77,6 +77,8 @@ def requests_by_action() -> dict[str, list[str]]:
     requests[HOST_USERNS] = [
         f"in addition to `{CREATE}`, with `--userns=host` or `idmap` if `default-userns-mode` is `auto`"
     ]
+    forwarded = ", ".join(f"`{action}`" for action in sorted(TASK_ACTIONS))
+    requests[SWARM_EXEC] = [f"in addition to {forwarded}, if a manager forwards the request to a task's node"]
     return requests
 
 

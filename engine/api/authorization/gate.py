@@ -87,6 +87,7 @@ class Gate:
         """
         async with self._recording(request):
             await self._check_rules(request)
+        request.authorizer = functools.partial(self._authorize, request)
         if not self._plugins:
             return await route()
         async with self._recording(request):
@@ -101,21 +102,30 @@ class Gate:
         return response
 
     async def _check_rules(self, request: EngineRequest) -> None:
-        """Apply the rules, except to root, who can edit them anyway, and to the ping with which every client begins.
+        """Apply the rules, except to the ping with which every client begins."""
+        if request.action != PING and (client := self._ruled_client(request.peer)) is not None:
+            self._require(client, request.action)
+            if further := await self._further_action(request):
+                self._require(client, further)
+
+    async def _authorize(self, request: EngineRequest, action: str) -> None:
+        async with self._recording(request):
+            if (client := self._ruled_client(request.peer)) is not None:
+                self._require(client, action)
+
+    def _ruled_client(self, peer: Peer) -> Client | None:
+        """Return the client's names; None without rules, and for root, who can edit them anyway.
 
         If any rule names containers, the root of a container is not exempt.
         """
-        peer = request.peer
-        if self._rules is None or request.action == PING:
-            return
-        container_id = peer.identify() if self._has_container_rules else ""
-        if peer.uid == 0 and not container_id:
-            return
-        client = Client(container=peer.container_name) if container_id else _client(peer)
-        reason = denial(self._rules, client, request.action)
-        if not reason and (further := await self._further_action(request)):
-            reason = denial(self._rules, client, further)
-        if reason:
+        if self._rules is None:
+            return None
+        if self._has_container_rules and peer.identify():
+            return Client(container=peer.container_name)
+        return None if peer.uid == 0 else _client(peer)
+
+    def _require(self, client: Client, action: str) -> None:
+        if reason := denial(self._rules or (), client, action):
             raise Rejected(Reason.FORBIDDEN, f"{DENIED}{reason}")
 
     async def _further_action(self, request: EngineRequest) -> str:

@@ -39,7 +39,7 @@ class Connection:
 
     Args:
         open_connections: The listener's connections, which it closes at shutdown. This one is among them while it runs.
-        tls_peer: The client, if the stream is the decrypted side of its TLS connection.
+        tls_peer: The client, if the stream is relayed from its TLS connection.
     """
 
     def __init__(
@@ -153,7 +153,7 @@ class Connection:
             await self._protocols.handle(b"")
         sock = self._stream.socket
         local = sock.family == socket.AF_UNIX and self._tls_peer is None
-        while local and not self._lingering and not _has_hung_up(sock):  # noqa: ASYNC110 - above
+        while local and not self._lingering and not has_hung_up(sock):  # noqa: ASYNC110 - above
             await trio.sleep(HANG_UP_POLL_S)
 
     # -- called by the protocols ---------------------------------------------------------------------------------------
@@ -253,7 +253,8 @@ class Connection:
         self._released.set()
 
 
-def _has_hung_up(sock: Any) -> bool:
+def has_hung_up(sock: Any) -> bool:
+    """Return whether the client has closed the connection, and not only its input."""
     poll = select.poll()
     if sock.fileno() < 0:
         return True  # another task has closed it, so the client is gone

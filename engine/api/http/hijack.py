@@ -53,6 +53,10 @@ class Hijacked:
         self._is_abandoned = False
 
     @property
+    def socket(self) -> trio.socket.SocketType:
+        return self._stream.socket
+
+    @property
     def fd(self) -> int:
         return self._stream.socket.fileno()
 

@@ -129,6 +129,13 @@ class EngineRequest(TrioRequest):
     """Ends when the response is complete; see also `cancel_on_disconnect`."""
     _has_client_left = False
     _needs_client = False
+    authorizer: Callable[[str], Awaitable[None]] | None = None
+    """Applies the authorization rules to an action; None if the engine has none."""
+
+    async def authorize(self, action: str) -> None:
+        """Raise Rejected unless the client may also do something that depends on the state, and not on the request."""
+        if self.authorizer is not None:
+            await self.authorizer(action)
 
     def cancel_on_disconnect(self) -> None:
         """Let the request end when its client leaves, or now if it has left. For streams, waits and prunes.

@@ -124,6 +124,10 @@ class ExecOperations:
         await self._repeats.create(command, secret, require_running, cause)
         return command.exec_id
 
+    def find(self, exec_id: str) -> ExecState:
+        """Find an exec by its id, or by a unique prefix."""
+        return self._repeats.find(exec_id)
+
     @asynccontextmanager
     async def starting(self, exec_id: str) -> AsyncIterator[ExecState]:
         """Check that an exec can be started, and keep others from starting it during the block.

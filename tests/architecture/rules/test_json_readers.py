@@ -16,6 +16,7 @@ REASONS = {
     "it looks for repeated keys, or keeps a document's bytes; the fields are matched by the decoder": (
         "engine.aggregates.values.image.manifest",
         "engine.api.authorization.plugins",
+        "engine.api.tasks.client",
         "engine.builder.server.jobs",
         "engine.drivers.linux.logging.shipper.splunk",
         "engine.reactors.image.attestations",

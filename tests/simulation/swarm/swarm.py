@@ -5,6 +5,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
 from pathlib import Path
 from random import Random
 from typing import Any
+from unittest.mock import patch
 
 import trio
 import trio.testing
@@ -149,3 +150,10 @@ def play(root: Path, size: int, story: Callable[[Swarm], Awaitable[None]]) -> Sw
 
     with determined(1):
         return trio.run(main, clock=trio.testing.MockClock(autojump_threshold=0))
+
+
+@contextlib.contextmanager
+def nodes_report(protocol: int) -> Iterator[None]:
+    """Let all nodes report a version. One that is frozen or cut off afterwards keeps it in the log."""
+    with patch("engine.swarm.agent.session.PROTOCOL", protocol), patch("engine.swarm.node.joining.PROTOCOL", protocol):
+        yield

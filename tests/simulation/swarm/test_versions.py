@@ -1,9 +1,6 @@
 """The swarm's version: nothing is written that an older node could not read."""
 
-import contextlib
-from collections.abc import Iterator
 from pathlib import Path
-from unittest.mock import patch
 
 import pytest
 import trio
@@ -16,19 +13,12 @@ from engine.aggregates.values.swarm.cluster import OLDEST_PROTOCOL, PROTOCOL
 from engine.eventlog.codec import topic_of
 from engine.lib.errors import Rejected
 from tests.simulation.lives import IMAGE
-from tests.simulation.swarm.swarm import Refused, Swarm, must, play
+from tests.simulation.swarm.swarm import Refused, Swarm, must, nodes_report, play
 from tests.support.stories.swarm_recovery import FOREVER, conditions, deploy
 from tests.support.stories.swarms import create, given
 
 OLDEST_EVENTS = Path(__file__).with_name("events_of_version_2.txt")
 NEXT_PROTOCOL = PROTOCOL + 1
-
-
-@contextlib.contextmanager
-def nodes_report(protocol: int) -> Iterator[None]:
-    """Let all nodes report a version. One that is frozen or cut off afterwards keeps it in the log."""
-    with patch("engine.swarm.agent.session.PROTOCOL", protocol), patch("engine.swarm.node.joining.PROTOCOL", protocol):
-        yield
 
 
 @pytest.fixture
