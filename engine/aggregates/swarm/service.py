@@ -224,6 +224,7 @@ class ServiceState(msgspec.Struct, frozen=True, kw_only=True):
         version: Counts the changes of the spec, and is the key of the current one in `revisions`.
         previous: The key of the revision that a rollback returns to; 0 if there is none.
         ports: The published ports, with the numbers that the leader has allocated.
+        file_versions: Those of the revision that a user has sent last, which a rollback does not take back.
     """
 
     id: ServiceID
@@ -237,6 +238,7 @@ class ServiceState(msgspec.Struct, frozen=True, kw_only=True):
     tasks_made: int = 0
     ports: tuple[PortConfig, ...] = ()
     vips: Mapping[str, tuple[str, ...]] = {}
+    file_versions: Mapping[str, int] = {}
 
     @property
     def spec(self) -> ServiceSpec:
@@ -257,9 +259,13 @@ def evolve(state: ServiceState, event: ServiceEvent) -> ServiceState:
     state = replace(state, status=row[0])
     match event:
         case ServiceCreated():
-            return replace(_revised(state, event.revision, event.at), created_at=event.at)
+            return replace(
+                _revised(state, event.revision, event.at),
+                created_at=event.at,
+                file_versions=event.revision.file_versions,
+            )
         case ServiceUpdated():
-            return _revised(state, event.revision, event.at)
+            return replace(_revised(state, event.revision, event.at), file_versions=event.revision.file_versions)
         case ServiceRolledBack():
             message = event.failure or "manually requested rollback"
             progress = UpdateProgress(state=UpdateState.ROLLBACK_STARTED, message=message, started_at=event.at)

@@ -127,8 +127,9 @@ class FileOperations[S: FileState]:
         )
         if value is not None and command.other_value and state.driver is None:
             if resource.encrypted and labels.get(UPDATABLE_LABEL) != "true":
-                advice = f"to change its content, give the secret the label {UPDATABLE_LABEL}=true"
-                raise refused("InvalidArgument", f"{LABELS_ONLY}: {advice}")
+                raise refused(
+                    "InvalidArgument", f"{LABELS_ONLY}, unless the secret has the label {UPDATABLE_LABEL}=true"
+                )
             resource.kind.check_size(len(value))
             manager.views.require_protocol(CHANGES_FILES_SINCE, f"new content of a {resource.kind.name}")
             command = replace(

@@ -35,7 +35,7 @@ from engine.planning.swarm.confinement import LABELS
 from engine.planning.swarm.devices import DEVICES_LABEL
 from engine.planning.swarm.networks import NODE_NETWORKS
 from engine.planning.swarm.orchestration.draft import Freshness
-from engine.planning.swarm.references import resolved_spec
+from engine.planning.swarm.references import resolved_spec, with_editions
 from engine.planning.swarm.service_labels import check_labels
 from engine.planning.swarm.specs import checked_spec
 from engine.planning.swarm.volume_homes import binding_warnings, split_releases
@@ -115,7 +115,7 @@ class ServiceOperations:
         spec = await self._with_digest(spec, registry)
         service_id = ServiceID(new_id(entropy.token(ID_BYTES)))
         self.warnings += binding_warnings(self._views, spec, service_id)
-        revision = self._encrypted_revision(spec, registry.credentials)
+        revision = with_editions(self._views, self._encrypted_revision(spec, registry.credentials))
         await self.manager.execute(
             ReserveName(kind=NameKind.SERVICE, name=spec.name, owner=service_id),
             CreateService(service_id=service_id, at=self._store.clock.now_ns(), revision=revision),
@@ -147,7 +147,7 @@ class ServiceOperations:
             cause: Who updates the service.
         """
         now_ns = self._store.clock.now_ns()
-        spec, releases = split_releases(self._views, spec)
+        spec, releases = split_releases(self._views, spec, service.id)
         spec = await self._with_digest(self._checked(spec, service.id), registry)
         self.warnings += binding_warnings(self._views, spec, service.id)
         self.warnings += (
@@ -157,6 +157,7 @@ class ServiceOperations:
         )
         revision = self._encrypted_revision(spec, registry.credentials, service.revisions.values())
         revision = replace(revision, auth=revision.auth or service.revisions[fallback_revision].auth)
+        revision = with_editions(self._views, revision, service)
         command = UpdateService(service_id=service.id, at=now_ns, version=version, revision=revision)
         await self.manager.execute(command, *releases, cause=cause)
 
@@ -234,9 +235,7 @@ class ServiceOperations:
             config_secrets = None
         if config_secrets is not None:
             spec = spec.with_config(public_config)
-        files = (self._views.file(reference.id) for reference in spec.container.references)
         return Revision(
-            editions={file.id: file.edition for file in files if file and file.edition},
             spec=(spec.with_log_options(public_log_options) if log_secrets else spec).with_env(()),
             env=encrypt(spec.env),
             log_secrets=encrypt(log_secrets),

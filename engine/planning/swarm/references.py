@@ -10,7 +10,7 @@ from msgspec.structs import replace
 
 from engine.aggregates.swarm.service import ServiceState
 from engine.aggregates.values.swarm.cluster import refused
-from engine.aggregates.values.swarm.service import PortConfig, ServiceSpec
+from engine.aggregates.values.swarm.service import PortConfig, Revision, ServiceSpec
 from engine.planning.swarm.confinement import check_confinement
 from engine.planning.swarm.devices import check_devices
 from engine.planning.swarm.networks import NODE_NETWORKS
@@ -49,6 +49,28 @@ def resolved_spec(views: SwarmViews, spec: ServiceSpec, service_id: str = "") ->
         missing = [ref.name for ref in references if (state := objects.get(ref.id)) is None or state.name != ref.name]
         require(not missing, f"{kind}{'s' if len(missing) > 1 else ''} not found: {', '.join(missing)}")
     return spec
+
+
+def with_editions(views: SwarmViews, revision: Revision, service: ServiceState | None = None) -> Revision:
+    """Return a new revision of a service with the contents of its secrets and configs.
+
+    A service takes a file's content once after each update of that file. Content that was rolled back therefore returns
+    with the next `stack deploy`, and not with `service scale`.
+    """
+    editions = {}
+    versions = {}
+    present = service.revisions[service.version] if service else None
+    for reference in revision.spec.container.references:
+        if (file := views.file(reference.id)) is None or not file.former:
+            continue
+        versions[file.id] = file.version
+        edition = file.edition
+        is_known = service is not None and service.file_versions.get(file.id) == file.version
+        if is_known and present and any(other.id == file.id for other in present.spec.container.references):
+            edition = present.editions.get(file.id, 0)
+        if edition:
+            editions[file.id] = edition
+    return replace(revision, editions=editions, file_versions=versions)
 
 
 def check_ports(requested: Iterable[PortConfig], others: Iterable[tuple[ServiceState, Iterable[PortConfig]]]) -> None:

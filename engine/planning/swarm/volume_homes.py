@@ -94,7 +94,8 @@ def about_wait(views: SwarmViews, spec: ServiceSpec, volume: str, home: VolumeHo
     release = f"{RELEASE_LABEL}={volume}"
     return shell.message(
         t"waiting for node {node.name if node else home.hostname}, which has the volume {volume}: {obstacle}. "
-        t"To start on another node without that data, run `docker service update --label-add {release} {spec.name}`"
+        t"Change that, or start it on another node with an empty volume: "
+        t"`docker service update --label-add {release} {spec.name}`"
     )
 
 
@@ -107,18 +108,28 @@ def about_binding(service: str, volume: str, node: str = "") -> str:
 
 
 def binding_warnings(views: SwarmViews, spec: ServiceSpec, service_id: ServiceID) -> Iterator[str]:
-    """Yield a warning if a new spec has a volume that is going to bind the service."""
+    """Yield a warning for each volume that is going to bind a service, or of which its tasks may get another copy."""
     if is_disposable(spec) or not spec.mode.slots:
         return
     slot = "0" if spec.mode.is_job else "1"
-    for volume, is_writable in private_volumes(spec, service_id, slot, spec.mode.slots).items():
-        if is_writable and spec.name not in homes_of(views, volume):
-            if views.protocol < BINDS_VOLUMES_SINCE:
-                reason = views.about_protocol(BINDS_VOLUMES_SINCE, "Keeping it on one node")
-                yield f"If the task of {spec.name} moves, it finds an empty volume {volume}. {reason}."
-            else:
-                yield about_binding(spec.name, volume)
-            return
+    private = private_volumes(spec, service_id, slot, spec.mode.slots)
+    for volume, is_writable in private_volumes(spec, service_id, slot, 1).items():
+        homes = homes_of(views, volume)
+        places = {home.hostname: node_of(views, volume, home) for home in homes.values()}
+        where = f"The data of the volume {volume} is on node {', '.join(places)}."
+        is_excluded = all(node and broken_constraint(node, spec.placement) for node in places.values())
+        if volume not in private:
+            if homes:
+                yield f"{where} Several replicas are not kept there, and one on another node finds an empty volume."
+        elif spec.name in homes:
+            continue
+        elif homes and is_excluded:
+            yield f"{where} The constraints exclude that node, so {spec.name} gets another copy, perhaps empty."
+        elif is_writable and views.protocol < BINDS_VOLUMES_SINCE:
+            reason = views.about_protocol(BINDS_VOLUMES_SINCE, "Keeping it on one node")
+            yield f"If the task of {spec.name} moves, it finds an empty volume {volume}. {reason}."
+        elif is_writable:
+            yield about_binding(spec.name, volume)
 
 
 def homes_of(views: SwarmViews, volume: str) -> Mapping[str, VolumeHome]:
@@ -136,13 +147,14 @@ def volume_wait(views: SwarmViews, service: ServiceState) -> str:
     return ""
 
 
-def split_releases(views: SwarmViews, spec: ServiceSpec) -> tuple[ServiceSpec, list[ReleaseVolume]]:
+def split_releases(views: SwarmViews, spec: ServiceSpec, service_id: str) -> tuple[ServiceSpec, list[ReleaseVolume]]:
     """Return the spec of an update without `ishmael.release`, and the commands that this label asks for.
 
     A volume is released for all services that share it with this one.
 
     Raises:
-        Rejected: A volume has no home.
+        Rejected: A volume has no home, or the service goes on using it there. A label that was left in a stack file is
+            therefore noticed before it can release the volume of a node that is only drained.
     """
     labels = dict(spec.labels)
     if (volumes := labels.pop(RELEASE_LABEL, None)) is None:
@@ -153,6 +165,14 @@ def split_releases(views: SwarmViews, spec: ServiceSpec) -> tuple[ServiceSpec, l
         is_mounted = any(mount.source == volume for mount in spec.container.mounts)
         require(spec.name in homes or (homes and is_mounted), f"no volume {volume!r} keeps {spec.name} on a node")
         own = homes.get(spec.name)
+        for task in views.tasks.of(service_id) if own and spec.mode.slots else ():
+            node = views.nodes.get(task.node_id) if task.is_wanted and own and task.node_id == own.node_id else None
+            if node and node.status is NodeStatus.READY and not broken_constraint(node, spec.placement):
+                require(
+                    volume not in private_volumes(spec, task.service_id, task.slot, spec.mode.slots),
+                    f"{spec.name} uses the volume {volume} on node {node.name}: remove the label {RELEASE_LABEL}, or"
+                    " add a constraint that excludes this node",
+                )
         commands += [
             ReleaseVolume(volume=volume, service=service, reason=f"an update of {spec.name} has asked for it")
             for service, home in homes.items()

@@ -49,9 +49,11 @@ def test_new_content_rolls_out_with_the_service_and_goes_back_with_it(tmp_path: 
         container_with(engine, "second one", "completed")
         deploy(engine, "bad ")
         container = container_with(engine, "second one", "rollback_completed")
+        engine.cli("service", "scale", "--detach", "shop_web=1")
+        assert container_with(engine, "second one") == container
         deploy(engine, "second ")
         assert container_with(engine, "second one") == container
-        assert "give the secret the label ishmael.updatable=true" in deploy(engine, "second ", "new-password")
+        assert "unless the secret has the label ishmael.updatable=true" in deploy(engine, "second ", "new-password")
         deploy(engine, "second ", "new-password", {"ishmael.updatable": "true"})
         container_with(engine, "second new-password", "completed")
         assert not any(b"new-password" in path.read_bytes() for path in engine.data_root.glob("cluster/*.db*"))

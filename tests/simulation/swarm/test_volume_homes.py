@@ -137,6 +137,28 @@ async def test_a_task_that_never_had_a_container_binds_nothing(swarm: Swarm) -> 
     assert places(swarm) == [second]
 
 
+@given(1, 2)
+async def test_a_start_first_update_stops_the_task_whose_port_it_needs(swarm: Swarm) -> None:
+    manager = swarm.leader
+    body = spec() | {"EndpointSpec": {"Ports": [{"TargetPort": 80, "PublishedPort": 80, "PublishMode": "host"}]}}
+    await create(manager, body)
+    (home,) = places(swarm)
+    body["TaskTemplate"]["ForceUpdate"] = 1
+    await update(manager, "/services/db", body)
+    assert (places(swarm), manager.manager.views.services.find("db").tasks_made) == ([home], 2)
+
+
+@given(1, 2)
+async def test_a_needless_release_is_refused_and_a_second_copy_gets_a_warning(swarm: Swarm) -> None:
+    manager = swarm.leader
+    await create(manager, spec("db", "node.hostname==host2"))
+    with pytest.raises(Refused, match="db uses the volume data on node host2: remove the label"):
+        await update(manager, "/services/db", {"Labels": {"ishmael.release": "data"}})
+    (scaled,) = (await update(manager, "/services/db", spec(replicas=2)))["Warnings"]
+    (renamed,) = await create(manager, spec("postgres", "node.hostname==host3"))
+    assert all(text.startswith("The data of the volume data is on node host2.") for text in (scaled, renamed))
+
+
 @given(1, 1)
 async def test_a_removed_service_does_not_release_the_volume_of_its_successor(swarm: Swarm) -> None:
     manager = swarm.leader

@@ -483,6 +483,7 @@ class Revision(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
         network_secrets: The secret options of endpoints.
         config_secrets: The arguments of the container and of its health check, and the values of its labels.
         editions: Which content of each secret and config the tasks get, by its id. The first one, 0, is left out.
+        file_versions: The versions that those with several editions had when this revision was made.
     """
 
     spec: ServiceSpec
@@ -493,6 +494,7 @@ class Revision(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     network_secrets: EncryptedValue | None = None
     config_secrets: EncryptedValue | None = None
     editions: Mapping[str, int] = {}
+    file_versions: Mapping[str, int] = {}
 
     @property
     def compared_secrets(self) -> tuple[EncryptedValue | None, ...]:

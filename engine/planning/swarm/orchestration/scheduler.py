@@ -154,13 +154,17 @@ class Needs:
         return claims
 
     def explain(self, candidates: Iterable[Candidate]) -> str:
-        """Return the `no suitable node (...)` message, which says how many nodes were refused for each reason."""
+        """Return the `no suitable node (...)` message."""
+        return f"no suitable node ({refusals})" if (refusals := self.refusals(candidates)) else "no suitable node"
+
+    def refusals(self, candidates: Iterable[Candidate]) -> str:
+        """Return how many nodes were refused for each reason."""
         refusals = Counter(outcome for candidate in candidates if isinstance(outcome := self.claims_on(candidate), str))
         parts = [
             template.replace("{}", "1 node" if count == 1 else f"{count} nodes", 1)
             for template, count in refusals.most_common()
         ]
-        return f"no suitable node ({'; '.join(parts)})" if parts else "no suitable node"
+        return "; ".join(parts)
 
 
 class SpreadTree:
@@ -266,7 +270,7 @@ def _place(
             tree = SpreadTree(slot_nodes, ())
             refusal = ""
         if homes := _homes(draft, task):
-            placed = _take_at_home(draft, needs, candidates, homes)
+            placed = _take_at_home(draft, task, needs, candidates, homes)
         else:
             placed = tree.take(needs) or (refusal := refusal or needs.explain(considered))
         if isinstance(placed, str):
@@ -319,7 +323,11 @@ def _homes(draft: Draft, task: TaskState) -> dict[str, list[VolumeHome]]:
 
 
 def _take_at_home(
-    draft: Draft, needs: Needs, candidates: Mapping[str, Candidate], homes: Mapping[str, Sequence[VolumeHome]]
+    draft: Draft,
+    task: TaskState,
+    needs: Needs,
+    candidates: Mapping[str, Candidate],
+    homes: Mapping[str, Sequence[VolumeHome]],
 ) -> tuple[NodeID, Claims] | str:
     """Reserve room on a node that has all these volumes, or return why the task waits."""
     allowed: Collection[str] = candidates.keys()
@@ -331,9 +339,16 @@ def _take_at_home(
             refusal = "the task has another volume on another node"
             break
     considered = [candidates[node_id] for node_id in allowed]
-    return SpreadTree(considered, ()).take(needs) or about_wait(
-        draft.views, draft.service.spec, volume, of_volume[0], refusal or needs.explain(considered)
-    )
+    if placed := SpreadTree(considered, ()).take(needs):
+        return placed
+    # With `start-first`, the task would wait without end for the port or the memory of the one that it replaces.
+    for old in [old for old in draft.slots[task.slot].values() if old.occupies and old.node_id in allowed]:
+        there = candidates[old.node_id]
+        if Candidate(there.node, there.claimed - Counter(old.claims), there.replicas - 1).take(needs):
+            draft.want(old, Phase.SHUTDOWN, "its successor needs its place on the node of its volume")
+            return f"waiting for task {old.id} to stop"
+    reason = refusal or needs.refusals(considered)
+    return about_wait(draft.views, draft.service.spec, volume, of_volume[0], reason)
 
 
 def _network_settings(draft: Draft, spec: ServiceSpec) -> list[NetworkSettings]:
