@@ -30,6 +30,7 @@ from engine.operations.swarm.execs import TaskExecs
 from engine.operations.swarm.interfaces import SwarmManager, TaskConnection
 
 HANG_UP_POLL_S = 1.0
+FRAME_HEADER_BYTES, FRAME_BYTES_MAX = 8, 16 << 20
 _EXEC_ID = regexp.compile(r"[0-9a-f]{64}")
 _HEADER_VALUE = regexp.compile(r"[!-~]+")
 
@@ -107,7 +108,7 @@ class TaskForwarder:
             if reply.status == HTTPStatus.SWITCHING_PROTOCOLS:
                 async with attachment(request, multiplexed=not is_raw) as client:
                     try:
-                        await _relay(client, connection, reply.output)
+                        await _relay(client, connection, reply.output, is_raw=is_raw)
                     except PeerGone as error:
                         self._interrupted.update([key] if is_raw else [])
                         raise _unavailable(task, error) from error
@@ -143,14 +144,20 @@ def _unavailable(task: TaskState, error: PeerGone) -> DriverError:
     return DriverError("reach a task", message, kind=ErrorKind.UNAVAILABLE)
 
 
-async def _relay(client: Hijacked, connection: TaskConnection, first_output: bytes) -> None:
+async def _relay(client: Hijacked, connection: TaskConnection, first_output: bytes, *, is_raw: bool) -> None:
     """Copy in both directions until the output ends or the client leaves. Raises PeerGone."""
 
     async def copy_output() -> None:
+        pending = bytearray()
         data = first_output or await connection.receive()
         while data:
-            await client.send_all(data)
+            pending += data
+            if length := len(pending) if is_raw else _whole_frames(pending):
+                await client.send_all(bytes(pending[:length]))
+                del pending[:length]
             data = await connection.receive()
+        if pending:
+            raise PeerGone("its output ends in the middle of a frame")
 
     async def copy_input() -> None:
         with suppress(PeerGone):  # `copy_output` reports it, after the output that has arrived.
@@ -160,6 +167,19 @@ async def _relay(client: Hijacked, connection: TaskConnection, first_output: byt
         await trio.sleep_forever()
 
     await until_first(copy_output, copy_input, partial(_wait_for_hang_up, client))
+
+
+def _whole_frames(output: bytearray) -> int:
+    """Return the length of the complete frames of stdout and stderr, after which an error can follow."""
+    start = 0
+    while (payload := start + FRAME_HEADER_BYTES) <= len(output):
+        size = int.from_bytes(output[start + 4 : payload])
+        if size > FRAME_BYTES_MAX:
+            raise PeerGone("its output is invalid")
+        if payload + size > len(output):
+            break
+        start = payload + size
+    return start
 
 
 async def _wait_for_hang_up(client: Hijacked) -> None:

@@ -25,7 +25,7 @@ class TaskExecs:
         """By the id of the exec, the most recently used last."""
 
     def find_task(self, reference: str) -> TaskState | None:
-        """Find a running task by its id, its container's id, `web.1.<id>`, or `web.1`, which is the slot's newest task.
+        """Find a running task by its id, its container's id, `web.1.<id>`, or `web.1`, which prefers a healthy task.
 
         Raises:
             Rejected: INVALID for an ambiguous prefix.
@@ -40,7 +40,7 @@ class TaskExecs:
             if _runs(task) and task.name_in(service.spec.name) in (name, f"{name}.{task.id}")
         ]
         if named or len(reference) < SHORT_ID_LENGTH or not reference.isalnum():
-            return max(named, key=lambda task: task.serial, default=None)
+            return max(named, key=lambda task: (task.serves, task.serial), default=None)
         matches = [
             task
             for task in views.tasks

@@ -14,6 +14,7 @@ from typing import Any, NamedTuple
 import pytest
 
 from engine.aggregates.values.labels import ON_EXEC_DISCONNECT_LABEL
+from engine.drivers.linux.peers import LOST_S
 from engine.raft.peers.tunnel import SILENCE_S
 from tests.deadlines import PATIENCE
 from tests.support.clients.terminal import terminal
@@ -105,6 +106,17 @@ def test_a_task_is_reached_by_its_names_and_ids_from_each_manager(swarm: Swarm) 
         for manager in swarm.hosts.engines[:2]:
             assert manager.out("exec", reference, "hostname") == "db-host"
     assert swarm.manager.json("/containers/db.1/json")["Id"] == container_id
+
+
+@pytest.mark.slow
+def test_a_pause_of_either_reader_loses_no_byte(swarm: Swarm) -> None:
+    """The kernel would end the connection after `LOST_S` without room at the receiver."""
+    size = 20_000_000
+    script = f"sleep {2 * LOST_S}; wc -c"
+    with client(swarm.manager, "exec", "db.1", "head", "-c", str(size), "/dev/zero") as unread:
+        assert swarm.manager.cli("exec", "-i", "db.1", "sh", "-c", script, data="x" * size).stdout.strip() == str(size)
+        output, errors = unread.communicate(timeout=60 * PATIENCE)
+    assert (len(output), errors, unread.returncode) == (size, b"", 0)
 
 
 def test_tasks_on_managers_are_reached_too(swarm: Swarm) -> None:
