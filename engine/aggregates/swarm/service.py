@@ -224,7 +224,7 @@ class ServiceState(msgspec.Struct, frozen=True, kw_only=True):
         version: Counts the changes of the spec, and is the key of the current one in `revisions`.
         previous: The key of the revision that a rollback returns to; 0 if there is none.
         ports: The published ports, with the numbers that the leader has allocated.
-        file_versions: Those of the revision that a user has sent last, which a rollback does not take back.
+        file_versions: The versions of secrets and configs at the last update by a user. A rollback keeps them.
     """
 
     id: ServiceID
