@@ -141,7 +141,7 @@ def test_every_operation_on_an_unresponsive_root_ends_while_pings_are_answered(e
 
     workers = workers_in(pid)
     assert len(workers) >= STUCK_WORKERS_MAX
-    assert NO_ANSWER in engine.cli("exec", "mute", "true", check=False).stdout
+    assert NO_ANSWER in engine.cli("exec", "mute", "true", check=False).stderr
     engine.wait_for(lambda: NO_ANSWER in json.dumps(engine.json("/containers/mute/json")["State"]["Health"]), 60)
     assert set(workers_in(pid)) <= set(workers), "the container gets no further worker"
 
