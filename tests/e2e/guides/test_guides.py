@@ -81,8 +81,6 @@ def test_a_compose_project_moves_from_docker(tmp_path: Path) -> None:
 def test_investigate(own_engine: Engine, tmp_path: Path) -> None:
     with Guide("guides/investigate.md", tmp_path) as guide:
         guide.run(own_engine)
-    with Guide("reference/diagnosis.md", tmp_path) as reference:
-        reference.run(own_engine)
 
 
 def test_resource_usage(engine: Engine, tmp_path: Path) -> None:

@@ -1,4 +1,4 @@
-"""The queries of docs/guides/auditing.md and docs/reference/auditing.md run on a real engine."""
+"""The queries of docs/guides/auditing.md run on a real engine."""
 
 import base64
 import json
@@ -11,7 +11,18 @@ from tests.support.engine import Engine
 from tests.support.guides import DOCS
 
 pytestmark = [pytest.mark.root, pytest.mark.slow]
-PAGES = (DOCS / "guides/auditing.md", DOCS / "reference/auditing.md")
+PAGE = DOCS / "guides/auditing.md"
+OTHER_QUERIES = (
+    """select c.name, count(*) as failures, sum(runs.oom_killed) as out_of_memory
+       from runs join containers c on c.id = runs.container_id
+       where runs.exit_code != 0 and runs.ended_by is null group by c.name""",
+    """select c.name, c.image, i.origin, i.added_at, r.person
+       from containers c join images i on i.id = c.image_id left join requests r on r.id = i.added_by
+       where c.status = 'running'""",
+    "select started_at, names, steps, cached_steps, status from builds",
+    "select service, slot, node, error from tasks where state in ('failed', 'rejected')",
+)
+"""They cover the tables for which the page has no example."""
 
 
 def query(engine: Engine, statement: str) -> list[dict[str, object]]:
@@ -30,9 +41,9 @@ def test_every_query_of_the_guide_finds_rows(engine: Engine, tmp_path: Path) -> 
     engine.cli("service", "create", "-d", "--no-resolve-image", "--restart-condition", "none", "busybox", "false")
     engine.wait_for(lambda: query(engine, "select 1 from tasks where state = 'failed'"))
 
-    statements = re.findall(r"(?s)```sql\n(.*?)```", "".join(page.read_text() for page in PAGES))
+    statements = re.findall(r"(?s)```sql\n(.*?)```", PAGE.read_text())
     assert statements
-    for statement in statements:
+    for statement in (*statements, *OTHER_QUERIES):
         assert query(engine, statement), statement
     built = query(engine, "select i.names, b.status from images i join builds b on b.id = i.build_id")
     assert built == [{"names": '["audited:latest"]', "status": "finished"}]

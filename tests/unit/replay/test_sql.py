@@ -17,7 +17,7 @@ from replay.sql.schema import ROW_TYPES, SEARCHABLE_COLUMNS
 from tests.support.models import story
 from tests.unit.replay.conftest import Replay
 
-REFERENCE = Path(__file__).parents[3] / "docs/reference/auditing.md"
+REFERENCE = Path(__file__).parents[3] / "docs/guides/auditing.md"
 
 
 def test_containers_have_their_latest_status_and_their_requests(replay: Replay) -> None:

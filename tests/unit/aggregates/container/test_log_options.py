@@ -16,7 +16,7 @@ from engine.aggregates.values.container.config import LogConfig
 from engine.aggregates.values.logging.servers import LogServer, gelf_server, syslog_server
 from engine.lib.errors import Reason, Rejected
 
-REFERENCE = Path(__file__).parents[4] / "docs/reference/log-drivers.md"
+REFERENCE = Path(__file__).parents[4] / "docs/guides/logs.md"
 GELF = {"gelf-address": "udp://127.0.0.1:12201"}
 GELF_TCP = {"gelf-address": "tcp://127.0.0.1:12201"}
 
