@@ -1,4 +1,4 @@
-"""The table of processes in docs/concepts/processes.md is what /proc shows."""
+"""The table of processes in docs/internals/design/privileges.md is what /proc shows."""
 
 import contextlib
 import os
@@ -23,7 +23,7 @@ pytestmark = [pytest.mark.root, pytest.mark.real_processes]
 
 
 def documented() -> dict[str, list[str]]:
-    text = (ROOT / "docs/concepts/processes.md").read_text()
+    text = (ROOT / "docs/internals/design/privileges.md").read_text()
     table = text[text.index("| process | user |") :].partition("\n\n")[0].splitlines()[2:]
     rows = [[cell.strip() for cell in row.split("|")[1:-1]] for row in table]
     assert all(foreign_input for *_, foreign_input in rows)
