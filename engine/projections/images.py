@@ -312,7 +312,7 @@ class Images(_Part[ImageState]):
     def _look_up(self, text: str) -> Resolved | None:
         if (image := self.get(text) or self.get(f"sha256:{text}")) is not None:
             return self._by_id(image)
-        if _ID.fullmatch(text):  # Earlier versions loaded names that look like ids.
+        if _ID.fullmatch(text):  # An id goes first, because an older log can have a name that looks like one.
             return self._by_digest(Digest(f"sha256:{text.removeprefix('sha256:')}"))
         with suppress(Rejected):
             reference = parse(text)

@@ -445,7 +445,7 @@ class _Back(_Migration):
             loss += "and you must start the containers"
             losses = [] if progress.step is Step.STOP_ISHMAEL else [loss]  # An earlier attempt has stopped it.
         if progress.step is Step.DONE:
-            # With Python 3.12, version 0.4.0 stopped containers that it did not import.
+            # A progress file of version 0.4.0 can list containers that were stopped but not imported.
             absent = progress.containers.difference(own) if status.recorded.imported else ()
             progress.containers = {
                 name for name in absent if status.imported_version(ObjectRef.container(name)) is None

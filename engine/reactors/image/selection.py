@@ -97,8 +97,7 @@ class Selector:
             return Selection.of_image(chosen[0] if chosen else default)
         selection = self._whole(default, default.index, chosen)
         listed = await self._listed(default.index)
-        # Version 0.4 has not stored the blobs of an index for an image that it had already, and inner indexes are
-        # never stored.
+        # A store of version 0.4 can lack the blobs of an index, and inner indexes are never stored.
         unlisted = [image for image in selection.images if image.digest not in listed]
         is_part_alone = self._is_classic and not selection.attachments and listed != _manifests_of(selection)
         if len(selection.images) == 1 and (unlisted or is_part_alone):

@@ -569,7 +569,7 @@ class LinuxBuildTrees:
         os.mkdir(directory, DIRECTORY_MODE)
         os.mkdir(f"{directory}/work", 0o700)
         os.mkdir(f"{directory}/diff", LAYER_ROOT_MODE)
-        # Versions up to 0.6 have left the root of an image's layer as its archive had it.
+        # In a store of a version up to 0.6, the root of an image's layer can have any mode and owner.
         is_on_image = bool(lowers) and lowers[0].startswith(f"{self._layout.layers}/")
         mode, uid, gid = _root_of(() if is_on_image else lowers)
         os.chmod(f"{directory}/diff", mode)
