@@ -25,6 +25,7 @@ def install(scratch: Path, prefix: str, destination: str) -> None:
     activation = [tree / HOME / "lifecycle", "stage" if destination else "activate", home]
     if subprocess.call(["sh", *activation]):
         raise SystemExit(1)
+    shutil.rmtree(target / DOCUMENTS, ignore_errors=True)  # Otherwise pages that this version lacks would stay.
     for source in tree.rglob("*"):
         path = target / source.relative_to(tree)
         if source.is_symlink():

@@ -6,6 +6,7 @@ life, whatever is installed later. deploy/lifecycle switches `current`, removes 
 """
 
 import hashlib
+import re
 import shutil
 import subprocess
 import sys
@@ -23,6 +24,8 @@ UNPACKED = f"{HOME}/unpacked"
 """Where a build is laid out. An upgrade of the package replaces these files, so nothing runs from here."""
 CLI_PLUGINS = "libexec/docker/cli-plugins"
 """The docker CLI looks here, below /usr and /usr/local."""
+INTERNALS = ROOT / "docs/internals"
+"""The pages for contributors, which are not installed."""
 FILES = {
     f"{HOME}/lifecycle": "deploy/lifecycle",
     "lib/systemd/system/ishmael.service": "deploy/ishmael.service",
@@ -44,7 +47,7 @@ FILES = {
     **{
         f"share/doc/ishmael/{page.relative_to(ROOT / 'docs')}": str(page.relative_to(ROOT))
         for page in (ROOT / "docs").rglob("*")
-        if page.suffix in (".md", ".svg", ".png")
+        if page.suffix in (".md", ".svg", ".png") and not page.is_relative_to(INTERNALS)
     },
 }
 """Below the prefix, each with its source."""
@@ -76,6 +79,8 @@ def lay_out_files(tree: Path, prefix: str, build: str) -> None:
     """Write the commands, the units and the documents."""
     for target, source in FILES.items():
         copy_file(ROOT / source, tree / target, {"PREFIX": prefix})
+        if source.endswith(".md"):
+            _replace_links_to_internals(tree / target)
     python = f"{prefix}/{HOME}/versions/{build}/bin/python"
     for command, entry in PROJECT["scripts"].items():
         module, _, function = entry.partition(":")
@@ -90,6 +95,12 @@ def lay_out_files(tree: Path, prefix: str, build: str) -> None:
 def link_of(command: str) -> str:
     """Return where a command is found, below the prefix."""
     return f"{CLI_PLUGINS if command.startswith('docker-') else 'bin'}/{command}"
+
+
+def _replace_links_to_internals(page: Path) -> None:
+    """Name the file of the repository in place of each link that would be dead in an installed page."""
+    link = r"\[([^\[\]]+)\]\((?:\.\./)*(internals/[^)#]+)[^)]*\)"
+    page.write_text(re.sub(link, r"\1 (`docs/\2` in the repository)", page.read_text()))
 
 
 def _add_interpreter(tree: Path, installed_as: Path, architecture: Architecture) -> None:

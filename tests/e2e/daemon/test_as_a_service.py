@@ -383,6 +383,14 @@ def test_the_installed_pages_have_no_dead_links(tmp_path: Path) -> None:
     assert [(page.name, target) for page, target in links if not (page.parent / target).exists()] == []
 
 
+def test_the_pages_for_contributors_are_named_but_not_installed(tmp_path: Path) -> None:
+    layout.lay_out_files(tmp_path, "/usr", "1")
+    documents = tmp_path / "share/doc/ishmael"
+    assert not (documents / "internals").exists()
+    page = (documents / "concepts/processes.md").read_text()
+    assert "threat model (`docs/internals/design/security.md` in the repository)" in page
+
+
 MOUNT_A_VOLUME = "mount --bind /run/own /var/lib/ishmael/volumes/bound"
 RUN_A_CONTAINER = "mkdir -p /run/ishmael/groups; touch /run/ishmael/groups/4f5e"
 RUN_AN_ENGINE = "exec 9>/var/lib/ishmael/lock; flock 9"
