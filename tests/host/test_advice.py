@@ -47,9 +47,9 @@ def test_redis_keeps_its_keys_when_it_gets_a_log_as_the_guide_says(host: Systemd
     assert host.out(f"{in_redis} redis-cli dbsize") == "1000"
 
 
-def test_the_advisory_brings_back_the_keys_of_an_emptied_redis(host: SystemdHost) -> None:
-    steps = (DOCS / "reference/advisories.md").read_text().partition("The snapshot of that update has the keys")[2]
-    show, stop, restore, start = re.findall(r"`(docker .+?)`", steps.partition("\n## ")[0])
+def test_the_guide_brings_back_the_keys_of_an_emptied_redis(host: SystemdHost) -> None:
+    steps = (DOCS / "guides/upgrade-the-engine.md").read_text().partition("that update has the keys")[2]
+    show, stop, restore, start = re.findall(r"`(docker .+?)`", steps.partition("\n\n")[0])
     redis = {"healthcheck": {"test": "redis-cli -e ping", "interval": "1s"}}
     redis_cli = f"{IN_ISHMAEL}; docker compose exec db redis-cli"
     write_project(host, command="redis-server --dir /data", **redis)

@@ -79,7 +79,7 @@ def test_other_data_begins_a_new_group_with_a_warning_until_a_reset(server: Serv
     assert "is complete" in server.run("cd shop; docker backup") and server.conditions() == {}
 
 
-def test_a_reset_accepts_the_new_group_and_the_reference_says_how_to_delete_the_former(server: Server) -> None:
+def test_a_reset_accepts_the_new_group_and_the_guide_says_how_to_delete_the_former(server: Server) -> None:
     server.deploy("shop", {"app": service(WRITING, volumes=["./data:/data"])})
     server.run("cd shop; docker backup; docker compose down; mv data old; cp -a old data; docker compose up -d")
     server.run("cd shop; docker backup")
@@ -89,7 +89,7 @@ def test_a_reset_accepts_the_new_group_and_the_reference_says_how_to_delete_the_
     assert "is complete" in server.run("cd shop; docker backup") and server.groups("shop") == [1, 3]
 
     former = server.run("docker backup ls").splitlines()[1].split()[-1]
-    (command,) = re.findall("`(restic forget --tag group.*?)`", (DOCS / "reference/backups.md").read_text())
+    (command,) = re.findall("`(restic forget --tag group.*?)`", (DOCS / "guides/project-backups.md").read_text())
     server.run(f"{command.replace('GROUP', former)}; docker compose -p shop down; rm -r shop; {RESTORE}")
     assert server.groups("shop") == [3]
 

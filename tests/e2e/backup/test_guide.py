@@ -35,7 +35,7 @@ def test_a_backup_brings_a_project_back_after_its_tag_has_moved(
             publish(registry, "1.0", f"[ -e /config/pages ] || echo A whale > /media/logo; {GOOD}")
             for sections in (
                 ("Set up restic", "Make a backup", "Delete old backups"),
-                ("Back up every night", "Get one file back"),
+                ("Back up every night", "Get one file back", "Try a restore"),
             ):
                 guide.run(old, *sections)
             image_id = old.json("/containers/wiki-wiki-1/json")["Image"]

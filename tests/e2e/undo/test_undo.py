@@ -56,8 +56,6 @@ def test_the_guide(engine: Engine, tmp_path: Path) -> None:
     install_plugin(engine)
     with Guide("guides/undo.md", tmp_path) as guide:
         output = guide.run(engine)
-    with Guide("reference/undo.md", tmp_path) as reference:
-        output += reference.run(engine)
     assert "Recreat" not in output
 
 

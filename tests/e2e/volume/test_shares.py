@@ -40,7 +40,7 @@ def test_a_restore_on_a_share_changes_nothing_and_the_guide_brings_the_data_back
     assert REFUSAL in engine.cli("snapshot", "restore", f"{config}@tuesday", check=False).stderr
     assert (describe_tree(config), engine.json("/snapshots")) == before
 
-    section = (ROOT / "docs/reference/snapshots.md").read_text().partition("## Data on a share")[2]
+    section = (ROOT / "docs/guides/snapshots.md").read_text().partition("## Data on a share")[2]
     shell(engine, share, re.findall(r"```sh\n(.*?)```", section, re.DOTALL)[0])
     assert [(share / name / "page").read_text() for name in ("config", "config.before")] == ["first", "second"]
 

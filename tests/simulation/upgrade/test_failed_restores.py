@@ -1,4 +1,4 @@
-"""What follows when a folder cannot be overwritten (docs/reference/snapshots.md)."""
+"""What follows when a folder cannot be overwritten (docs/guides/snapshots.md)."""
 
 from contextlib import suppress
 from typing import Any

@@ -1,4 +1,4 @@
-"""Where a restore writes, what it keeps, and what it refuses (docs/reference/backups.md)."""
+"""Where a restore writes, what it keeps, and what it refuses (docs/guides/project-backups.md)."""
 
 import os
 import shutil
