@@ -121,7 +121,7 @@ def test_a_volume_cannot_exceed_its_quota(engine: Engine) -> None:
 
 @pytest.mark.slow
 def test_a_clone_can_have_a_quota(engine: Engine) -> None:
-    """As docs/reference/sandboxes.md advises for the volume of a job."""
+    """As docs/guides/sandboxes.md advises for the volume of a job."""
     engine.cli("run", "--rm", "-v", "warm:/data", "busybox", "mkdir", "/data/images")
     clone = engine.out("volume", "create", "-o", "from=warm", "-o", "size=8M")
     fill = ("dd", "if=/dev/zero", "of=/data/images/large", "bs=1M", "count=12")
