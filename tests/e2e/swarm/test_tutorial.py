@@ -1,4 +1,4 @@
-"""Follows the exercise with three managers in docs/reference/swarm-practice.md."""
+"""Follows the exercise with three managers in docs/guides/swarm-practice.md."""
 
 import contextlib
 import os
@@ -35,7 +35,7 @@ def folder() -> Iterator[Path]:
 
 @pytest.mark.slow
 def test_the_page_works_as_it_is_written(folder: Path) -> None:
-    with Guide("reference/swarm-practice.md", folder) as guide:
+    with Guide("guides/swarm-practice.md", folder) as guide:
         output = guide.run(None, TMPDIR=str(folder), DOCKER_CONFIG=str(folder))
     assert "now a manager" in output
     assert output.count("joined a swarm as a manager") == 2
