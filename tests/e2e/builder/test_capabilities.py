@@ -144,7 +144,7 @@ def test_every_advertised_capability_has_a_test() -> None:
 
 
 def test_each_capability_of_buildkit_is_served_or_documented_as_missing() -> None:
-    page = (DOCS / "reference/builds.md").read_text().partition("## Not supported")[2]
+    page = (DOCS / "internals/design/build.md").read_text().partition("## Not supported")[2]
     cells = [row.split("|")[2] for row in page.splitlines() if row.startswith("| ")]
     missing = {name for cell in cells for name in cell.split("`")[1::2]}
     announced = {*FRONTEND_CAPABILITIES, *GRAPH_CAPABILITIES}
