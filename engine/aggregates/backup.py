@@ -270,7 +270,7 @@ def decide(state: BackupState, command: BackupCommands) -> tuple[Event, ...]:
             return (RestoreEnded(),)
         case ResetBackups():
             if state == initial(state.project):
-                raise Rejected(Reason.NOT_FOUND, f"the engine knows no backup or restore of {state.project}")
+                raise Rejected(Reason.NOT_FOUND, f"the engine has no record of a backup or restore of {state.project}")
             is_in_doubt = state.group.lost and not (state.restore or state.failure)
             return (GroupAccepted(),) if is_in_doubt else (BackupsReset(),)
         case _:
@@ -290,7 +290,8 @@ def unfinished_restore(project: str) -> str:
     finish or cancel the restore.
     """
     remedy = shell.message(
-        t"run `docker backup restore` again as before, or give it up with `docker backup reset {project}`"
+        t"run `docker backup restore` again with the same options, "
+        t"or cancel the restore with `docker backup reset {project}`"
     )
     return f"the restore of the project {project} has not finished: {remedy}"
 

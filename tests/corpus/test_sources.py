@@ -23,7 +23,9 @@ def verdict(folder: Path, damaged: str, output: str, *may_be_lost: str) -> str:
     return "\n".join(losses(sources.values(), before, after, output.replace("@", str(folder)), allowed))
 
 
-@pytest.mark.parametrize("output", ["Not restored: @/data/media.", "Left out:\n  @/data/media (by its label)"])
+@pytest.mark.parametrize(
+    "output", ["Not restored: @/data/media.", "Left out:\n  @/data/media (left out by the label ishmael.snapshot)"]
+)
 def test_what_is_left_out_and_named_may_be_lost(tmp_path: Path, output: str) -> None:
     assert not verdict(tmp_path, "data/media", output, "data/media")
 

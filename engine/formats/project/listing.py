@@ -6,7 +6,7 @@ from engine.formats.project.inventory import Category, Entry, Inventory, Method,
 
 _REASONS = {
     Category.EXCLUDED: "--exclude",
-    Category.LEFT_OUT: "by its label",
+    Category.LEFT_OUT: "left out by the label ishmael.snapshot",
     Category.SYSTEM: "a system path",
     Category.READ_ONLY: "read-only",
     Category.UNUSED: "a volume that no service mounts",
@@ -24,7 +24,7 @@ def describe(inventory: Inventory) -> Iterator[str]:
         yield "There is no data for a snapshot."
     shown = (entry for entry in trees[Method.COPY] if entry.exists and not _is_obvious(inventory, entry))
     if copied := [_with_skipped_parts(inventory, entry) for entry in shown]:
-        yield f"Copied while in use: {', '.join(copied)}."
+        yield f"These paths are copied while they are in use, without a snapshot: {', '.join(copied)}."
     unsaved = list(map(with_reason, inventory.unsaved()))
     if not is_upgrade:
         missing = (entry for entries in trees.values() for entry in entries if not entry.exists)
@@ -34,7 +34,7 @@ def describe(inventory: Inventory) -> Iterator[str]:
 
 
 def with_reason(entry: Entry) -> str:
-    """Return the name of an entry that is not saved, with the reason, such as `/srv/media (by its label)`."""
+    """Return the name of an entry that is not saved, with the reason, such as `/srv/media (read-only)`."""
     if entry.obstacle is not None:
         reason = entry.obstacle.problem
     elif entry.category is Category.OTHER_PROJECT:

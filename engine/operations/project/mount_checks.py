@@ -127,12 +127,12 @@ class MountChecks:
         is_harmless = inventory.purpose is Purpose.BACKUP or is_within(Folder(source), TEMPORARY_FOLDER)
         if source in state.recreated_binds and entry.method is not Method.NONE and not is_harmless:
             return (
-                f"{subject} was missing at a start, which has created an empty one",
+                f"{subject} was missing when the container started, so an empty one was created",
                 shell.message(
                     t"Check what was written there. If the project was moved, run "
                     t"`docker compose -p {inventory.project} up -d` in its new place, with its options. Otherwise "
-                    t"mount the disk, or replace the new folder by the former one, and {restart}. Any start by hand "
-                    t"goes on without the former data."
+                    t"mount the disk, or replace the new folder by the former one, and {restart}. If you start the "
+                    t"container by hand before that, it continues without the former data."
                 ),
             )
         if not state.alive:
@@ -145,12 +145,12 @@ class MountChecks:
             return f"{subject} was replaced, as editors do, and the container has written to the former one", remedy
         if await self._matters(change, entry, mount):
             remedy = f"Mount its disk or move it back. If the change was meant, {restart}."
-            return f"{subject} is not the one on which it has started", remedy
+            return f"{subject} is no longer the one that the container was started with", remedy
         if earlier is None and mount.source != entry.source and mount.is_writable and entry.method is Method.SNAPSHOT:
             # Without the record of its start, a snapshot would not know that it must pause this container.
             return (
-                f"{subject} has a symbolic link in its path, and its start has not recorded that",
-                f"Once, {restart}.",
+                f"{subject} has a symbolic link in its path, which was not recorded when the container started",
+                f"To record it, {restart} once.",
             )
         return None
 

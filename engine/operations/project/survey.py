@@ -244,7 +244,7 @@ class ProjectSurveyor:
         if not tree.has_label(Label.INCLUDE) and any(
             is_within(file, data) for file in await self._compose_files(survey)
         ):
-            verb = "is" if tree.kind is Kind.FILE else "has"
+            verb = "is" if tree.kind is Kind.FILE else "contains"
             problem = f"the {data.kind} {data.name} {verb} the Compose file, which a rollback would restore too"
             return Obstacle(problem, may_include=True)
         await self._snapshots.check_folders([folder], own_ids, may_pause=True)
@@ -254,7 +254,7 @@ class ProjectSurveyor:
         if volume is not None and not has_own_files(volume):
             return Obstacle("its files are not on this host")
         if tree.source in UNCOPYABLE:
-            return Obstacle("it has the host's system, which needs a backup of its own")
+            return Obstacle("it contains the host's operating system, which needs a backup of its own")
         is_unasked = tree.category is Category.READ_ONLY and not tree.has_label(Label.INCLUDE)
         if is_unasked and tree.exists and (remote_type := await self._files.remote_type(data)):
             return Obstacle(f"it is on {remote_type}", may_include=True)
@@ -287,8 +287,8 @@ class ProjectSurveyor:
         needed = sum(survey.sizes[tree.source].copy_bytes * (2 if tree.kind is Kind.VOLUME else 1) for tree in measured)
         if survey.inventory.purpose is not Purpose.UPGRADE or needed <= (free := await self._files.free_bytes()):
             return []
-        room = f"{human_size(free)} is free beyond the disk's reserve"
-        text = f"the snapshot and its restore need up to {human_size(needed)}, and {room}"
+        room = f"{human_size(free)} is free, not counting the space that the engine keeps in reserve"
+        text = f"the snapshot and its restore need up to {human_size(needed)}, but only {room}"
         advice = "Free space in the data root, or leave out media and caches with the label `ishmael.snapshot: -PATH`."
         return [refusal("room", text, advice)]
 
@@ -456,4 +456,4 @@ def _check_exclusions(inventory: Inventory) -> None:
 
 
 def _nothing_to_exclude(value: str) -> Rejected:
-    return Rejected(Reason.INVALID, f"--exclude {value} names nothing that could be left out")
+    return Rejected(Reason.INVALID, f"--exclude {value} matches nothing that could be left out")

@@ -44,7 +44,10 @@ def refusals_of(inventory: Inventory) -> Iterator[Omission]:
 def undecided(inventory: Inventory) -> Iterator[str]:
     """Yield a sentence for each entry that a backup lacks until the user decides about it, with the choices."""
     for entry in (entry for entry in inventory if entry.is_undecided):
-        choices = [*_ways_to_save(inventory, entry), shell.message(t"use `--exclude {entry.source}` to keep it out")]
+        choices = [
+            *_ways_to_save(inventory, entry),
+            shell.message(t"use `--exclude {entry.source}` to leave it out of the backup"),
+        ]
         if entry.obstacle and entry.obstacle.is_fault:
             yield f"{entry.name}: {entry.obstacle.problem}. {entry.obstacle.remedy}".rstrip(". ")
         else:
@@ -57,14 +60,14 @@ def _ways_to_save(inventory: Inventory, entry: Entry) -> Iterator[str]:
     if entry.category is Category.BEHIND_LINK:
         yield "remove that link, or name the real path in the Compose file if you have made the link"
     elif mount is None and is_only_large:
-        yield "raise `folder-snapshot-limit`"
+        yield "raise the engine's setting `folder-snapshot-limit`"
     # If no label overrules the obstacle of a volume, its files are not on this host.
     elif mount is not None and (is_only_large if entry.kind is Kind.VOLUME else entry.source not in UNCOPYABLE):
         if entry.category is Category.SYSTEM:
             yield "move it to a folder such as /srv"
         elif is_only_large and entry.category is Category.WRITABLE:
             label = _label(inventory, mount.service, include=[mount.path], leave_out=())
-            yield f"give {mount.owner} the label `{label}` to save it from the snapshot"
+            yield f"give {mount.owner} the label `{label}` to include it in the snapshot"
         label = _label(inventory, mount.service, include=(), leave_out=[mount.path])
         caution = " while in use, which is not safe for a database" if entry.is_writable else ""
         yield f"give {mount.owner} the label `{label}` to have it copied{caution}"
@@ -77,7 +80,7 @@ def _with_labels(inventory: Inventory, service: str, obstacles: dict[str, Obstac
     options = list(dict.fromkeys(obstacle.remedy for obstacle in obstacles.values() if obstacle.remedy))
     if includable:
         label = _label(inventory, service, include=includable, leave_out=paths - includable)
-        options.append(f"give {service} the label `{label}` to save it all the same")
+        options.append(f"give {service} the label `{label}` to include it in the snapshot anyway")
     options.append(
         f"give {service} the label `{_label(inventory, service, include=(), leave_out=paths)}` to leave it out"
     )

@@ -48,7 +48,7 @@ def test_a_host_with_two_users_and_shared_folders_comes_back(site: Path) -> None
         assert "add `--yes`" in new.run("docker backup restore --all", 1)
         assert {path.name for path in site.iterdir()} == {"etc", "lost", "repository"}
         output = new.run(RESTORE)
-        assert "former is left out" in output and not new.run("docker ps -q")
+        assert "former is not restored, because it no longer existed" in output and not new.run("docker ps -q")
         assert "shop is restored, and runs" in new.run(f"{RESTORE} --start")
         new.run(f"cd shop; {UP}")
         assert read(new, "managed", "/data/a") == ["kept"]
@@ -83,7 +83,7 @@ def test_a_restore_goes_on_past_a_refused_project_and_a_tag_with_two_images(site
         output = new.run(f"{RESTORE} --start", 1)
         assert sorted(new.run("docker ps --format '{{.Names}}'").split()) == ["first-app-1", "second-app-1"]
         assert "data comes from the backup of writer, which is not restored" in output
-        assert "The name app means another image here" in output and new.run("ls writer") == "notes\n"
+        assert "the name app already refers to a different image" in output and new.run("ls writer") == "notes\n"
         new.run("mv writer aside; RESTIC_CACHE_DIR=$PWD/cache docker backup --all")  # It has the old host's name.
         new.run(f"{RESTORE} --start")
         assert [read(new, project, "/version") for project in ("first", "second")] == [["first"], ["second"]]
@@ -99,7 +99,7 @@ def test_a_failure_stops_no_other_project_and_all_other_news_is_told_once(site: 
         server.run(
             "mv broken/data broken/moved; echo 'services: [' > edited/compose.yaml; touch big/film wiki/data/page"
         )
-        assert "Failed: broken." in server.night("--dry-run", 1)
+        assert "these projects have failed: broken." in server.night("--dry-run", 1)
         assert (server.conditions(), server.texts(), server.run("restic list snapshots")) == ({}, [], "")
         for _ in range(2):
             assert "2 of 3 projects" in server.night("--exclude big", 1)
@@ -137,7 +137,7 @@ def test_a_lost_repository_and_a_missed_run_are_one_warning_for_all_projects(sit
         assert server.conditions() == {}
         server.night("--every 1s")
         server.deploy("new", {"app": service()})
-        server.engine.wait_for(lambda: "should save new, wiki" in server.conditions().get("--all", ""))
+        server.engine.wait_for(lambda: "should back up new, wiki" in server.conditions().get("--all", ""))
         server.run("docker backup reset --all")
         assert server.conditions() == {}
 

@@ -61,7 +61,7 @@ def test_a_project_whose_files_are_elsewhere_is_saved_by_its_name(server: Server
 def test_a_comment_is_no_gap_and_a_missing_variable_is_one(server: Server) -> None:
     write(server, "shop/compose.yaml", app=service(environment={"KEY": "${KEY:?}"}))
     server.run("cd shop; printf '\\n# extends:\\n#   file: gpu.yaml\\n' >> compose.yaml; KEY=1 docker compose up -d")
-    assert "only the Compose files name" in server.run("docker backup -p shop")
+    assert "only the Compose files refer to" in server.run("docker backup -p shop")
     assert "not saved" not in server.run("echo KEY=1 > shop/.env; docker backup -p shop")
 
 
@@ -85,7 +85,7 @@ def test_two_hosts_with_a_project_of_one_name_need_a_choice(server: Server) -> N
 
 def test_a_backup_of_an_earlier_version_and_an_old_restic_are_refused(server: Server) -> None:
     server.run("echo {} | restic backup --tag project=shop --stdin --stdin-filename shop.json")
-    assert "Version 0.7 has made that backup" in server.run(RESTORE, 1)
+    assert "was made by Ishmael 0.7" in server.run(RESTORE, 1)
     (restic := server.programs / "restic").unlink()
     restic.write_text("#!/bin/sh\necho restic 0.14.0 compiled with go1.19\n")
     restic.chmod(0o755)

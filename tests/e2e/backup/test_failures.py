@@ -144,8 +144,10 @@ def test_a_backup_fails_without_the_disk_of_its_media_but_saves_the_rest(tmp_pat
         server.run("restic init; mkdir -p disk/media")
         server.deploy("shop", MEDIA)
         assert "disk/media of shop-app-1 is gone" in server.run("mv disk away; cd shop; docker backup", 1)
-        assert "is not the one on which it has started" in server.run("mkdir -p disk/media; cd shop; docker backup", 1)
-        assert "is not the one" in server.conditions()["shop"]
+        assert "is no longer the one that the container was started with" in server.run(
+            "mkdir -p disk/media; cd shop; docker backup", 1
+        )
+        assert "is no longer the one" in server.conditions()["shop"]
         assert server.run(f"restic ls latest | grep -c ^{tmp_path}/shop/data") == "1\n"
         server.run("cd shop; docker restart shop-app-1; docker backup")
         for value in ("/media", "../disk/media"):

@@ -70,7 +70,10 @@ def test_other_data_begins_a_new_group_with_a_warning_until_a_reset(server: Serv
     server.run(f"cd shop; docker compose down; {mistake}; docker compose up -d || true")
     assert "would lack the earlier data" in server.run("cd shop; docker backup --dry-run || true")
     assert "is complete" not in server.run("cd shop; docker backup || true")
-    assert "only former backups of shop have" in server.conditions()["shop"] and server.groups("shop") == [1, 1]
+    assert "is missing from the latest backup of shop" in server.conditions()["shop"] and server.groups("shop") == [
+        1,
+        1,
+    ]
 
     server.run("docker compose -p shop down -v; rm -rf shop typo")
     *_, good = re.findall(r"`--backup (\w+)`", server.run(RESTORE, 1))
@@ -149,7 +152,7 @@ def test_a_backup_without_a_disk_of_the_last_one_begins_a_new_group(server: Serv
     assert server.groups("shop") == [1, 1]
     (good,) = server.run("docker backup ls").splitlines()[1].split()[2:3]
     output = server.run(f"docker compose -p shop down; rm -r shop disk; docker backup restore shop --backup {good}", 1)
-    assert f"{disk} was a disk of its own" in output
+    assert f"{disk} was a separate disk" in output
 
 
 def test_a_label_decides_about_an_oversized_folder(server: Server) -> None:

@@ -119,9 +119,9 @@ def test_a_network_whose_subnet_is_taken_gets_another_if_it_can(tmp_path: Path, 
         server.run("cd shop; docker backup; docker compose down; cd ..; mv shop lost; docker network rm proxy")
         server.run("docker network create --subnet 10.77.0.0/16 other")
         if settings:
-            assert "whose addresses are fixed. Remove that network" in server.run(RESTORE, 1)
+            assert "whose addresses are fixed. Remove the other network" in server.run(RESTORE, 1)
             server.run("docker network rm other")
-        assert ("proxy, so it gets a new one" in server.run(START)) != bool(settings)
+        assert ("proxy gets a new subnet" in server.run(START)) != bool(settings)
 
 
 def test_a_container_gets_its_image_although_the_name_means_another(server: Server) -> None:
@@ -131,7 +131,7 @@ def test_a_container_gets_its_image_although_the_name_means_another(server: Serv
     server.engine.request(
         "POST", "/images/load?quiet=1", image_of(busybox_layer(), Cmd=["new"]).docker_archive("busybox:latest")
     )
-    assert "The name busybox means another image here" in server.run(START)
+    assert "the name busybox already refers to a different image" in server.run(START)
     assert server.run("docker inspect -f '{{.Image}}' shop-app-1") == former_id != server.run(inspect)
 
 
@@ -143,7 +143,7 @@ def test_what_a_service_without_a_container_needs_is_saved_or_named(tmp_path: Pa
         server.run("restic init; mkdir -p certificates shop/own; echo hush > key")
         server.deploy("shop", {"app": app, "job": job, "tool": tool}, secrets={"key": {"file": f"{tmp_path}/key"}})
         report = server.run("cd shop; docker rm shop-job-1; docker backup")
-        assert f"Also not saved: {tmp_path}/certificates (of tool, which has no container).\n" in report
+        assert f"Also not saved: {tmp_path}/certificates (mounted by tool, which has no container).\n" in report
 
         server.run("cd shop; docker compose down -v; cd ..; mv shop lost; rm key")
         server.run(f"{RESTORE}; cd shop; {UP}")
@@ -163,7 +163,10 @@ def test_a_removed_job_does_not_get_the_image_that_was_rolled_back(tmp_path: Pat
         server.run("restic init; cd shop; docker upgrade", 3)
         release("false")  # The rollback has put the tag back. A pull would move it again.
         report = server.run("cd shop; docker rm shop-job-1; docker backup")
-        assert "Whole images: busybox.\n" in report and "the image job (missing, or rolled back)" in report
+        assert (
+            "These images are saved in full: busybox.\n" in report
+            and "the image job (missing, or rolled back)" in report
+        )
 
 
 def test_an_older_backup_goes_to_another_folder(server: Server) -> None:
@@ -171,7 +174,7 @@ def test_an_older_backup_goes_to_another_folder(server: Server) -> None:
     older = json.loads(server.run("restic snapshots --json"))[0]["short_id"]
     assert restore(server, f"--backup {older} --to other") == ["1", "2", "3"]
     assert "add `-p shop`" in server.run("cd other; docker backup", 1)
-    assert "/other, " in server.run("docker backup -p shop").partition("Copied while in use")[2]
+    assert "/other, " in server.run("docker backup -p shop").partition("are copied while they are in use")[2]
     assert server.conditions() == {}
 
 

@@ -86,7 +86,7 @@ def test_a_job_in_an_included_file_adds_no_folder_and_no_file_that_the_owner_can
     server.add_home()
     server.run("chown --reference alice wiki/compose.yaml")
     write_in_container(server, "/mnt/more.yaml", intruder(server))
-    assert "public (of intruder, which has no container)" in check_nothing_is_added(server)
+    assert "public (mounted by intruder, which has no container)" in check_nothing_is_added(server)
 
 
 def test_an_included_file_cannot_make_compose_contact_a_server(site: Path) -> None:
@@ -109,7 +109,9 @@ def test_a_restore_follows_no_link_that_another_project_has_put_at_a_place(serve
     server.run(
         'docker compose -p docs down; docker exec wiki-app-1 sh -c "rm -r /mnt/docs; ln -s $PWD/units /mnt/docs"'
     )
-    assert "a link that a container could have made" in server.run("rm -r docs; docker backup restore --yes docs", 1)
+    assert "a symbolic link that a container could have created" in server.run(
+        "rm -r docs; docker backup restore --yes docs", 1
+    )
     assert not server.run("ls units")
     server.run("docker backup restore --yes --folder $PWD/share/docs=$PWD/units docs")
     assert server.run("cat units/file") == "text\n"

@@ -48,7 +48,7 @@ def test_plain_containers_a_project_that_is_down_and_a_stack_come_back(site: Pat
         read_stack = "docker exec $(docker ps -qf name=bank_db) cat /data/rows"
         rows, of_stack, before = old.run(read), old.run(read_stack), settings(old, "dns")
         output = old.night()
-        assert f"No backup has the data of short-lived containers: {site}/scratch.\n" in output
+        assert f"The backups do not include the data of short-lived containers: {site}/scratch.\n" in output
         assert "covers: master." in output and "covers: cache, down_data." in output and "5 of 5 projects" in output
     lose_everything(site)
 

@@ -48,7 +48,10 @@ def test_a_project_moves_to_a_second_engine_through_restic(engine: Engine, tmp_p
     engine.wait_for((data_of(engine, "shop_data") / "rows").exists)
 
     backup = "docker snapshot export --project shop | restic backup --json --stdin --stdin-filename shop.tar"
-    assert f"not saved: {old}/media (by its label)" in shell(engine, old, f"restic init && {backup}").stderr
+    assert (
+        f"not saved: {old}/media (left out by the label ishmael.snapshot)"
+        in shell(engine, old, f"restic init && {backup}").stderr
+    )
     committed = (data_of(engine, "shop_data") / "rows").read_text().count("row")
     summary = json.loads(shell(engine, old, backup).stdout.splitlines()[-1])
     assert summary["data_added"] < 24 << 20, "restic's chunks have up to 8 MiB, and both ends of the archive change"
@@ -212,7 +215,7 @@ def test_an_export_fails_if_a_folder_is_gone_or_exchanged(engine: Engine, tmp_pa
     folder.rename(tmp_path / "away")
     assert f"the folder {folder} of db is gone" in refusal(engine, "POST", route)
     folder.mkdir()
-    assert "is not the one on which it has started" in refusal(engine, "POST", route)
+    assert "is no longer the one that the container was started with" in refusal(engine, "POST", route)
     (tmp_path / "away").rename(folder)
     engine.cli("snapshot", "create", "--project", "shop")
 

@@ -21,7 +21,9 @@ def backups_of(stored: Sequence[Stored], project: str, host: str) -> list[Stored
         raise CommandError(f"The repository has no backup of {name}{host and f' from {host}'}; {_LISTING}.")
     if not (current := [backup for backup in matching if not backup.is_legacy]):
         advice = "The reference of `docker backup` says how to get its files with restic"
-        raise CommandError(f"Version 0.7 has made that backup of {name}, and this one cannot restore it. {advice}.")
+        raise CommandError(
+            f"That backup of {name} was made by Ishmael 0.7, and this version cannot restore it. {advice}."
+        )
     if len(hosts := sorted({backup.host for backup in current})) > 1:
         raise CommandError(f"Several hosts have backups of {name}. Choose one with `--host`: {', '.join(hosts)}.")
     return current
@@ -46,7 +48,16 @@ def read_backup(restic: Restic, backups: Sequence[Stored], chosen: Stored | None
     if index.lost and len(groups) > 1 and not chosen:
         problem = f"The newest backup of {stored.project} lacks the earlier data of {', '.join(index.lost)}"
         options = (
-            shell.message(t"`--backup {last.snapshot_id[:8]}`, of {last.when}") for last in reversed(groups.values())
+            shell.message(t"`--backup {last.snapshot_id[:8]}`, made at {last.when}")
+            for last in reversed(groups.values())
         )
-        raise CommandError("\n".join([f"{problem}. Choose the last backup of a group, newest first:", *options]))
+        raise CommandError(
+            "\n".join(
+                [
+                    f"{problem}. Older backups may still have it. "
+                    "Choose which backup to restore, by adding one of these options (newest first):",
+                    *options,
+                ]
+            )
+        )
     return stored, index

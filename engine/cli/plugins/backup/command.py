@@ -32,7 +32,9 @@ def _back_up(client: Client, arguments: Namespace) -> None:
     signal.signal(signal.SIGTERM, signal.default_int_handler)
     variables = take_variables(os.environ)
     if arguments.all and (named := compose_options(arguments)):
-        raise CommandError(f"--all finds the files of each project by itself, so it cannot take {named[0]}.")
+        raise CommandError(
+            f"--all finds the files of each project by itself, so it cannot be combined with {named[0]}."
+        )
     project, every_ns = ALL_PROJECTS if arguments.all else "", 0
     try:
         every_ns = duration_of("--every", arguments.every)
@@ -124,7 +126,7 @@ def _restore(client: Client, arguments: Namespace) -> None:
     signal.signal(signal.SIGTERM, signal.default_int_handler)
     project = _project_or_all(arguments)
     if arguments.all and arguments.to:
-        raise CommandError("--to is about one project, so --all cannot take it.")
+        raise CommandError("--to sets the folder of a single project, so it cannot be combined with --all.")
     variables = take_variables(os.environ)
     _, scratch_folder = _join_engine(client)
     choices = Choices(dict(map(_parse_folder, arguments.folder)), arguments.to and absolute(arguments.to))
@@ -163,7 +165,10 @@ def _list(_client: Client, _arguments: Namespace) -> None:
 
 def _reset(client: Client, arguments: Namespace) -> None:
     if group := client.json("DELETE", path_of(_project_or_all(arguments)))["Group"]:
-        say(f"The backups of {arguments.project} go on in the group {group}. Former groups stay in the repository.")
+        say(
+            f"The present data of {arguments.project} is accepted, and its backups continue in the group {group}. "
+            "The older backups stay in the repository until you delete them."
+        )
         return
     expected = "runs of `docker backup --all`" if arguments.all else f"a backup or a restore of {arguments.project}"
     say(f"The engine no longer expects {expected}. The repository is unchanged.")
@@ -176,10 +181,18 @@ PLUGIN = Command(
     _back_up,
     (
         *PROJECT_OPTIONS,
-        Argument("--all", "save all that the engine runs, its volumes and its configuration"),
-        Argument("--exclude", "do not save this volume, path of the host, or label's -PATH; repeatable", "PATH", "*"),
-        Argument("--every", "warn if no backup succeeds for twice this time, such as 1d", "DURATION"),
-        Argument("--dry-run", "only make the checks, and print what would be saved, with the sizes"),
+        Argument(
+            "--all", "back up all projects, long-running containers and named volumes, and the engine's configuration"
+        ),
+        Argument(
+            "--exclude", "do not back up this volume, or this folder or file of the host; repeatable", "PATH", "*"
+        ),
+        Argument(
+            "--every",
+            "how often backups are expected, such as 1d; the engine warns if none succeeds for twice that time",
+            "DURATION",
+        ),
+        Argument("--dry-run", "only run the checks, and print what would be saved, with the sizes"),
     ),
     subcommands=(
         Command("ls", "List the backups in the repository", _list),
@@ -189,20 +202,30 @@ PLUGIN = Command(
             _restore,
             (
                 _PROJECT,
-                Argument("--all", "restore all projects of a host, and put its configuration beside the present one"),
-                Argument("--start", "start the containers that ran"),
+                Argument(
+                    "--all",
+                    "restore all projects of a host, and put the saved engine configuration next to the current one",
+                ),
+                Argument("--start", "start the containers that were running when the backup was made"),
                 Argument("--backup", "restore this backup instead of its project's last one; repeatable", "ID", "*"),
                 Argument("--host", "the host whose backup to restore, if several have such a project", "NAME"),
-                Argument("--to", "the project's folder (default: the one that it had)", "FILE"),
-                Argument("--folder", "move OLD=NEW, or keep OLD= as it is; repeatable", "OLD=NEW", "*"),
-                Argument("-y --yes", "do not ask"),
+                Argument("--to", "restore the project's folder to this path (default: its original path)", "FILE"),
+                Argument(
+                    "--folder",
+                    "restore the folder OLD to the path NEW; "
+                    "with an empty NEW, do not restore OLD and keep what is there; repeatable",
+                    "OLD=NEW",
+                    "*",
+                ),
+                Argument("-y --yes", "do not ask for confirmation"),
             ),
         ),
         Command(
             "reset",
-            "Accept a project's new group of backups; otherwise stop watching them, and give up an unfinished restore",
+            "Clear a project's warning about missing earlier data, "
+            "or else stop expecting its backups and cancel an unfinished restore",
             _reset,
-            (_PROJECT, Argument("--all", "stop watching the runs of `docker backup --all`")),
+            (_PROJECT, Argument("--all", "stop warning about missed runs of `docker backup --all`")),
         ),
     ),
     examples="backup\nbackup --all --every 1d --exclude /srv/downloads\nbackup ls\nbackup restore --all --start\n"

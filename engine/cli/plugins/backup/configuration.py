@@ -37,8 +37,8 @@ class HostIndex(msgspec.Struct, frozen=True, kw_only=True):
     def about_left_out(self) -> Iterator[str]:
         for reason in LeftOut:
             if names := [name for name, found in self.left_out.items() if found is reason]:
-                listed = f"{len(names)} volumes and binds" if reason is LeftOut.ORCHESTRATED else ", ".join(names)
-                yield f"No backup has {reason.value}: {listed}."
+                listed = f"{len(names)} volumes and bind mounts" if reason is LeftOut.ORCHESTRATED else ", ".join(names)
+                yield f"The backups do not include {reason.value}: {listed}."
 
 
 def configuration_of(config_file: str) -> str:

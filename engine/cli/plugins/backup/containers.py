@@ -43,7 +43,9 @@ class Containers:
         with_folder = {folder: relocate(self._layout.moves, folder) for folder in folders}
         for source in sorted(source for source in self._real_paths if source.startswith("/")):
             if (path := self.source_here(source)) not in (source, relocate(with_folder, source)):
-                yield f"the data of {source} is in {path}. Name that path when you deploy {self._index.project} again."
+                yield (
+                    f"the data of {source} is now in {path}. Use that path when you deploy {self._index.project} again."
+                )
 
     def create_volume(self, name: str) -> None:
         """Create a volume of which the backup has only the settings."""
@@ -57,12 +59,17 @@ class Containers:
         try:
             self._client.post_json("/networks/create", settings)
         except ForbiddenError as error:  # Docker's status for a subnet that overlaps another
-            problem = f"Another network has the subnet of the network {name}"
+            problem = f"Another network already uses the subnet of the network {name}"
             if not may_change_subnet or self._has_fixed_addresses(name):
-                remedy = f"Remove that network, or create {name} yourself"
+                remedy = f"Remove the other network, or create {name} yourself"
                 raise CommandError(f"{problem}, whose addresses are fixed. {remedy}. {error}") from error
             self._client.post_json("/networks/create", settings | {"IPAM": None})
-            print_warnings([f"{problem}, so it gets a new one. Check settings that name it, such as trusted proxies."])
+            print_warnings(
+                [
+                    f"{problem}, so {name} gets a new subnet. "
+                    "Check any settings that contain the old subnet, such as trusted proxies."
+                ]
+            )
 
     def _has_fixed_addresses(self, network: str) -> bool:
         attachments = (

@@ -130,7 +130,9 @@ def pull(client: Client, image: Image) -> bool:
 def name_image(client: Client, image: Image) -> None:
     """Give an image its names, unless they are taken. Raises CommandError if it is missing."""
     if not id_of_image(client, image.image_id):
-        raise CommandError(f"Neither the backup nor the registry has given the image {image.image_id}.")
+        raise CommandError(
+            f"The image {image.image_id} could neither be loaded from the backup nor pulled from its registry."
+        )
     for name in image.names:
         if "@" not in name and not id_of_image(client, name):
             client.json("POST", f"/images/{image.image_id}/tag", {"repo": name})

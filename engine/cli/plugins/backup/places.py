@@ -180,7 +180,9 @@ def _open_regular(path: str, flags: int) -> int:
     with closing_fd(os.open(path, os.O_PATH | os.O_NOFOLLOW)) as fd:
         if not stat.S_ISREG(os.fstat(fd).st_mode):
             name = os.path.basename(path)
-            raise CommandError(f"{name} cannot be restored: here or in the backup, it is not a regular file.")
+            raise CommandError(
+                f"{name} cannot be restored, because it is not a regular file on this host or in the backup."
+            )
         return os.open(f"/proc/self/fd/{fd}", flags)
 
 

@@ -124,7 +124,9 @@ def check_choices(indexes: Sequence[Index], choices: Choices) -> None:
     """Raise CommandError if `--folder` names what none of the backups has."""
     sources = list(dict.fromkeys(source for index in indexes for source in _sources(index)))
     if unknown := sorted(choices.folders.keys() - set(sources)):
-        raise CommandError(f"The backup has no {unknown[0]}. It has: {', '.join(sources)}.")
+        raise CommandError(
+            f"--folder names {unknown[0]}, which is not in the backup. The backup has: {', '.join(sources)}."
+        )
 
 
 def _sources(index: Index) -> list[str]:
@@ -149,7 +151,7 @@ def lay_out(index: Index, backup_id: str, choices: Choices, real_path: Callable[
     moves = {old: new for old, new in choices.folders.items() if new}
     if choices.to:
         if index.deployment is None:
-            raise CommandError("--to needs the project's folder, which this backup does not have.")
+            raise CommandError("--to cannot be used, because this backup does not contain the project's folder.")
         moves = (
             dict.fromkeys((index.deployment.folder, _saved_real_path(index, index.deployment.folder)), choices.to)
             | moves
@@ -198,13 +200,17 @@ def _check_places(places: Sequence[Place], choices: Choices, real_path: Callable
     for place in places:
         is_written = place.entry.kind is not Kind.VOLUME and choices.folders.get(place.entry.source) != ""
         if is_written and (target := real_path(place.destination)) != place.destination:
-            problem = f"{place.destination} leads to {target}, through a link that a container could have made"
+            problem = (
+                f"{place.destination} leads to {target}, through a symbolic link that a container could have created"
+            )
             option = t"--folder {place.entry.source}={target}"
             raise CommandError(
                 shell.message(t"{problem}. Remove that link. If you have made it yourself, use `{option}`.")
             )
     if len({place.destination for place in places}) < len(places):
-        raise CommandError("Two parts of the backup would go to the same place.")
+        raise CommandError(
+            "Two parts of the backup would be restored to the same path. Check your `--folder` and `--to` options."
+        )
 
 
 def share_out(layouts: Mapping[str, Layout], outdated: Collection[str] = ()) -> dict[str, Layout]:

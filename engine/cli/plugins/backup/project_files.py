@@ -85,7 +85,9 @@ def find_files(
             found.add(msgspec.convert(account_of(os.stat(paths[0]).st_uid, folder).call(read), ProjectFiles))
         except CommandError as error:
             reason = str(error).rstrip(".")
-            found.unknown.add(f"files outside {folder} that only the Compose files name, such as env files ({reason})")
+            found.unknown.add(
+                f"any files outside {folder} that only the Compose files refer to, such as env files ({reason})"
+            )
     return found
 
 
@@ -137,7 +139,7 @@ def _read(client: Client, project: str, deployment: Deployment, present: Collect
         if is_directory(context := service.get("build", {}).get("context", "")):
             found.needed[context] = f"the build context of {name}"
         if name not in present:
-            named |= dict.fromkeys(compose_model.bound_paths(model, name), f"of {name}, which has no container")
+            named |= dict.fromkeys(compose_model.bound_paths(model, name), f"mounted by {name}, which has no container")
         if name in present or not service.get("profiles"):
             found.images.update(_images(found.services[name], has_container=name in present))
     found.files = {path for path in named if os.access(path, os.R_OK) and is_file(path)}
@@ -160,14 +162,17 @@ def _may_exist(path: str) -> bool:
 
 def _unknown(deployment: Deployment, *, knows_profiles: bool, knows_env_files: bool) -> Iterator[str]:
     if not knows_profiles:
-        yield "what the services of inactive profiles bind (Compose cannot read them)"
+        yield "the bind mounts of services in inactive profiles (Compose cannot read those services)"
     lines = (line for path in deployment.files for line in Path(path).read_bytes().splitlines())
     text = b"\n".join(line for line in lines if not line.lstrip().startswith(b"#"))
     if not knows_env_files and b"env_file" in text:
-        yield f"files outside {deployment.folder} that `env_file` names (this Compose does not say which)"
+        yield (
+            f"any files outside {deployment.folder} that `env_file` refers to "
+            "(this version of Compose does not list them)"
+        )
     # Compose does not say which files it has read for these.
     if b"include:" in text or (b"extends:" in text and b"file:" in text):
-        yield f"files outside {deployment.folder} that `include` or `extends` name"
+        yield f"any files outside {deployment.folder} that `include` or `extends` refers to"
 
 
 def _is_listed(inventory: Inventory, path: str) -> bool:

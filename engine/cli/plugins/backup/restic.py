@@ -383,4 +383,8 @@ def _failure(exit_code: int, complaints: str) -> CommandError:
     """Print restic's own words, and return the error."""
     sys.stderr.writelines(f"restic: {printable(line)}\n" for line in complaints.splitlines())
     known = (sentence for words, sentence in _REASONS if words.lower() in complaints.lower())
-    return CommandError(next(known, f"restic has ended with exit code {exit_code}; the command's output has its words"))
+    return CommandError(
+        next(
+            known, f"restic has ended with exit code {exit_code}; its error message is in the output of `docker backup`"
+        )
+    )

@@ -170,7 +170,10 @@ class Restore:
         unmoved = [place.destination for place in plan.restored if place.destination == place.entry.source]
         for point in self.index.mount_points:
             if any(is_within(path, point) or is_within(point, path) for path in unmoved) and not os.path.ismount(point):
-                yield f"{point} was a disk of its own, but nothing is mounted there. Its files go to the disk above it."
+                yield (
+                    f"{point} was a separate disk when the backup was made, but nothing is mounted there now. "
+                    "Its files will be written to the disk that holds its parent folder."
+                )
 
     def missing(self, kind: str) -> list[str]:
         """Return the `networks`, or the `volumes` without saved files, that are to be created."""
@@ -243,8 +246,11 @@ class Restore:
                 continue
             objects.name_image(client, image)
             for name in (name for name in image.names if objects.id_of_image(client, name) != image.image_id):
-                remedy = f"To deploy {self._project} with its own, name {image.digest or image.image_id} instead"
-                problem = f"The name {name} means another image here. {remedy}."
+                remedy = (
+                    f"To deploy {self._project} with the image from the backup, "
+                    f"use {image.digest or image.image_id} as the image name"
+                )
+                problem = f"On this host, the name {name} already refers to a different image. {remedy}."
                 if self.has_blueprints:
                     print_warnings([problem])
                 else:
@@ -262,14 +268,26 @@ class Restore:
             name = place.destination
             exists = objects.find(self._client, "volumes", name) if place.entry.kind is Kind.VOLUME else has_entry(name)
             if not (exists or self._layout.is_from_elsewhere(place)):
-                yield f"{name} was restored, but is gone now. Move it back, or restore {self._project} by its name."
+                yield (
+                    f"{name} was restored, but is gone now. "
+                    f"Move it back, or restore {self._project} on its own, without --all."
+                )
         for entry in self.index.inventory.unsaved():
             is_system_file = entry.kind is Kind.FILE and entry.category is Category.SYSTEM
             if is_system_file and entry.mounts and not has_entry(path := entry.mounts[0].source):
-                yield f"The backup does not have {path}. Create that file, or a start creates a folder there."
+                yield (
+                    f"The backup does not have {path}. "
+                    "Create that file first, because otherwise starting the container creates a folder in its place."
+                )
         if _id_range(self._former_scratch_folder) != _id_range(self._scratch_folder):
-            remedy = "Give the engine the former `userns-remap` and the ranges in /etc/subuid and /etc/subgid"
-            yield f"The files belong to other ids than the containers have here. {remedy}, and restore again."
+            remedy = (
+                "Give this host the same `userns-remap` setting as the old one, "
+                "and the same ranges in /etc/subuid and /etc/subgid"
+            )
+            yield (
+                "The restored files belong to other user and group ids than the containers use on this host. "
+                f"{remedy}, and restore again."
+            )
 
     def lacking_data(self) -> Iterator[str]:
         """Yield a sentence for each source that the backup lacks without the user's choice, and that is empty here."""
@@ -282,7 +300,10 @@ class Restore:
                 path = volume["Mountpoint"] if objects.has_own_files(volume) else ""
             is_system = entry.category is Category.SYSTEM
             if path and (not has_entry(path) if is_system else places.is_free(os.path.realpath(path), destinations)):
-                yield f"{name} has no files, and is not in the backup. Bring them back, or use `docker start`."
+                yield (
+                    f"{name} has no files, and is not in the backup. "
+                    "Copy its files back yourself, or use `docker start` to start the containers without them."
+                )
 
 
 def _id_range(scratch_folder: str) -> str:

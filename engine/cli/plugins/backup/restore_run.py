@@ -98,14 +98,20 @@ class RestoreRun:
                 backups.append(read_backup(self._restic, backups_of(stored, project, ""), chosen.get(project)))
         outdated = {backup.project: backup for backup, _ in backups if backup.time < last_run.time}
         self._plan(sorted(backups, key=lambda found: found[0].time), outdated, lambda _: True)
-        print_warnings(f"{name} is not from the last run. Its backup is of {outdated[name].when}." for name in outdated)
+        print_warnings(
+            f"{name} was not saved by the last `docker backup --all`. Its backup is older, from {outdated[name].when}."
+            for name in outdated
+        )
         present = configuration_of(self._client.json("GET", "/backups")["ConfigFile"])
         beside = f"{present}.restored-{last_run.snapshot_id[:8]}"
         if index.configuration:
             say(f"The engine's configuration is restored to {beside}.")
         for name in sorted(newest.keys() - projects):
             command = shell.command(t"docker backup restore --host {last_run.host} {name}")
-            say(f"{name} is left out, because it was gone. To get its backup of {newest[name].when}: `{command}`.")
+            say(
+                f"{name} is not restored, because it no longer existed at the last `docker backup --all`. "
+                f"To restore its backup from {newest[name].when}, run `{command}`."
+            )
         self._print_failures("cannot be restored")
         self._confirm()
         self._client.post_json(path_of(ALL_PROJECTS, "/restore"), {"Key": stored[-1].snapshot_id})
@@ -131,7 +137,10 @@ class RestoreRun:
         recent = (backup for backup in stored if stored[-1].time - backup.time < _RESUMABLE)
         last = next((backup for backup in recent if backup.snapshot_id == last_id), stored[-1])
         if last.time < stored[-1].time:
-            say(f"This goes on with the backups until {last.when}. `docker backup reset --all` gives that restore up.")
+            say(
+                f"Continuing an earlier restore, which uses the backups made up to {last.when}. "
+                "To cancel that restore and use newer backups, run `docker backup reset --all`."
+            )
         return [backup for backup in stored if backup.time <= last.time]
 
     @contextmanager
@@ -269,7 +278,7 @@ def _result(restore: Restore, errors: Mapping[str, str], *, should_start: bool) 
         yield f"The files and data of {project} are restored, but it cannot be started yet:"
         yield from (f"  {problem}" for problem in (*restore.problems, "Then run this command again."))
     elif failed := [found.name for found in index.containers if found.name in errors]:
-        yield f"{project} is restored, but not all of it runs:"
+        yield f"{project} is restored, but some of its containers are not running:"
         yield from (f"  {name}: {errors[name]}" for name in failed)
     elif not index.containers:
         yield f"{project} is restored."
@@ -277,8 +286,10 @@ def _result(restore: Restore, errors: Mapping[str, str], *, should_start: bool) 
         how = "as you did before, under the same name" + (", on a swarm" if ":" in project else "")
         yield f"The data of {project} is restored. The backup cannot create its containers: deploy it {how}."
     elif not any(container.saved.get("ShouldRun") for container in index.containers):
-        yield f"{project} is restored. It was stopped."
+        yield f"{project} is restored. It is not started, because it was not running when the backup was made."
     else:
         yield (
-            f"{project} is restored, and runs." if should_start else f"{project} is restored. `--start` would start it."
+            f"{project} is restored, and runs."
+            if should_start
+            else f"{project} is restored. To start it, repeat this command with `--start`."
         )

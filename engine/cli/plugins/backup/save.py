@@ -153,9 +153,12 @@ class _Backup:
         result = self._announce(plan)
         index = self._index(plan, result.gaps, restic)
         if by_digest := [image.digest for image in index.images if image.digest]:
-            say(f"Images by digest: {', '.join(by_digest)}.")
+            say(
+                "These images are saved only by digest, and a restore pulls them from their registries: "
+                f"{', '.join(by_digest)}."
+            )
         if whole := [(image.names or [image.image_id])[0] for image in index.images if not image.digest]:
-            say(f"Whole images: {', '.join(whole)}.")
+            say(f"These images are saved in full: {', '.join(whole)}.")
         with mount_namespace() as namespace:
             own_files = [f"{self._scratch_folder}/{name}" for name in (INDEX_NAME, IMAGES_NAME)]
             whole_images = [image.image_id for image in index.images if not image.digest]
@@ -177,9 +180,12 @@ class _Backup:
         backup_id = saved.snapshot_id[:8]
         client.post_json(path_of(project, "/report"), {"Run": self.run_id, "BackupId": backup_id})
         print_warnings(warnings := list(_warnings(plan, "lacks")))
-        state = "is stored, but lacks what the warnings name" if warnings else "is complete"
+        state = "is stored, but lacks the data that the warnings above name" if warnings else "is complete"
         total, added = human_size(saved.total_bytes), human_size(saved.added_bytes)
-        say(f"The backup {backup_id} of {project} {state}. It has {total}, and has added {added} to the repository.")
+        say(
+            f"The backup {backup_id} of {project} {state}. "
+            f"Its size is {total}, and it has added {added} to the repository."
+        )
         return result
 
     def _await_snapshots(self, messages: Iterator[Mapping[str, Any]]) -> tuple[BackupPlan, Mapping[str, Any]]:
@@ -273,7 +279,7 @@ def _warnings(plan: BackupPlan, verb: str) -> Iterator[str]:
     if plan.lost:
         problem = f"the backup {verb} the earlier data of {', '.join(plan.lost)}"
         reset = shell.command(t"docker backup reset {plan.inventory.project}")
-        yield f"{problem}. The former backups are kept. To do without that data, run `{reset}`."
+        yield f"{problem}. The older backups, which have that data, are kept. If you no longer need it, run `{reset}`."
 
 
 def digest_of(path: str) -> str:

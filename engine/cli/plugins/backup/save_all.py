@@ -33,7 +33,7 @@ def back_up_all(client: Client, engine: Mapping[str, Any], options: Options) -> 
     for sentence in index.about_left_out():
         say(sentence)
     if not projects:  # The host may be waiting for its restore, which needs the last list of its projects.
-        say("Nothing was backed up, because the engine has no lasting container and no named volume.")
+        say("Nothing was backed up, because the engine has no project, no long-running container and no named volume.")
         return 0
     configuration, restic = configuration_of(engine["ConfigFile"]), options.restic
     backup_id = restic and save_configuration(restic, configuration, index, options.scratch_folder)[:8]
@@ -47,7 +47,11 @@ def back_up_all(client: Client, engine: Mapping[str, Any], options: Options) -> 
     entries = [(name, entry) for name, result in results.items() for entry in result.inventory]
     excluded = {entry.source for _, entry in entries if entry.category is Category.EXCLUDED}
     if not failed:
-        print_warnings(f"--exclude {value} has left nothing out." for value in paths if value not in excluded)
+        print_warnings(
+            f"--exclude {value} has no effect, because it matches nothing that would be backed up."
+            for value in paths
+            if value not in excluded
+        )
     if restic is None:
         say(f"This was a dry run. A backup would also save {configuration}.")
     else:
@@ -56,9 +60,9 @@ def back_up_all(client: Client, engine: Mapping[str, Any], options: Options) -> 
         client.post_json(path_of(ALL_PROJECTS, "/report"), {"BackupId": backup_id, "Every": options.every_ns})
         say(f"The engine's configuration and {len(projects) - len(failed)} of {len(projects)} projects are backed up.")
     if incomplete := sorted({name for name, entry in entries if entry.is_undecided}.difference(failed)):
-        say(f"Not complete: {', '.join(incomplete)}.")
+        say(f"The backups of these projects are incomplete: {', '.join(incomplete)}.")
     if failed:
-        say(f"Failed: {', '.join(failed)}.")
+        say(f"The backups of these projects have failed: {', '.join(failed)}.")
     return FAILED if failed else 0
 
 
@@ -68,7 +72,7 @@ def _about_gaps(results: Mapping[str, Result]) -> Iterator[Notice]:
         unused = (with_reason(entry) for entry in result.inventory if entry.category is Category.UNUSED)
         if gaps := [*result.gaps, *unused]:
             text = f"The backup of {project} does not have: {', '.join(gaps)}."
-            advice = " If you have moved them, run `docker upgrade --force-recreate` in their new folder."
+            advice = " If you have moved the Compose files, run `docker upgrade --force-recreate` in their new folder."
             yield Notice(text, text + (advice if NO_FILES in gaps else ""), project)
 
 
@@ -76,6 +80,9 @@ def _about_removed(restic: Restic, projects: Sequence[str]) -> Iterator[Notice]:
     """Name the projects that have backups but no longer containers, as after `compose down`."""
     with_backups = {stored.project for stored in restic.stored() if stored.host == restic.host}
     for project in sorted(with_backups - {HOST_BACKUP, OTHER_VOLUMES, *projects}):
-        text = f"{project} no longer has containers, so its folders are not saved. {OTHER_VOLUMES} has its volumes."
+        text = (
+            f"{project} no longer has containers, so its folders are not saved. "
+            f"Its named volumes are saved in the backup {OTHER_VOLUMES}."
+        )
         say(text)
         yield Notice(f"removed {project}", text, project)

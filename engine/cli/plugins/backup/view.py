@@ -73,7 +73,9 @@ def plan_view(
     for folder in private:
         holder = innermost(folder, {*trees, *holes})
         if holder in trees and (holder == folder or trees[holder].method is Method.SNAPSHOT):
-            raise CommandError("The repository or restic's cache lies in the project's data: move it.")
+            raise CommandError(
+                "restic's repository or cache is inside the data that is to be backed up. Move it to another folder."
+            )
         if innermost(folder, layers):
             layers[folder] = Layer(folder, folder, attributes=0)
     wanted = {*trees, *own_files}

@@ -179,7 +179,7 @@ def test_a_copy_of_read_only_data_omits_and_names_other_projects() -> None:
     foreign = {"/data/wiki": "wiki", "/films": "tv", "/srv/shop/other": "other"}
     inventory = backup_of({"/data": False, "/films/new": False}, foreign=foreign, paths_without_data=["/data/engine"])
     assert list(describe(inventory))[1:] == [
-        "Copied while in use: /data (without /data/engine), /srv/shop.",
+        "These paths are copied while they are in use, without a snapshot: /data (without /data/engine), /srv/shop.",
         "Not saved: /data/wiki (it belongs to the project wiki), /films/new (it belongs to the project tv).",
     ]
     assert inventory.relative_holes(inventory.entries["/data"]) == ("/engine", "/wiki")
