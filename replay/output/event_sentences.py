@@ -311,7 +311,7 @@ def _own_sentence(event: Event) -> str:
         case backup.BackupSucceeded():
             return f"the backup {event.backup_id} {'lacks data' if event.undecided else 'is stored'}"
         case backup.GroupAccepted():
-            return "its present data is accepted for its backups"
+            return "its present data was accepted, so its backups no longer warn about missing earlier data"
         case backup.BackupFolderMissing():
             return f"{event.path} is missing, and is created empty in place of a folder of the last backup"
         case backup.BackupFailed():
@@ -321,7 +321,7 @@ def _own_sentence(event: Event) -> str:
         case backup.RestoreEnded():
             return "was restored from a backup"
         case backup.BackupsReset():
-            return "its backups are no longer watched"
+            return "the engine no longer expects backups of it"
         # Upgrades
         case upgrade.UpgradeBegan(upgrade=new):
             return f"upgrade {new.number} began: {described(new.changes)}"
@@ -330,13 +330,13 @@ def _own_sentence(event: Event) -> str:
         case upgrade.UpgradeApplied():
             return "the new version is started, and the check begins"
         case upgrade.UpgradeKept():
-            return "the upgrade has failed, and stays in place" if event.has_failed else "the upgrade is kept"
+            return "the upgrade has failed, and is not rolled back" if event.has_failed else "the upgrade is kept"
         case upgrade.RollbackRequested(rollback=upgrade.Rollback(failure=Failure(cause=cause))):
             return f"the upgrade has failed, and is being rolled back: {cause}"
         case upgrade.RollbackRequested(rollback=rollback):
             return "asked to roll back" + (f" to before upgrade {rollback.number}" if rollback.number else "")
         case upgrade.DataRolledBack():
-            return "the data goes back"
+            return "the data is rolled back"
         case upgrade.RolledBack():
             return "rolled back"
         case upgrade.RollbackAborted():
@@ -352,9 +352,9 @@ def _own_sentence(event: Event) -> str:
         case upgrade.VersionsHeld():
             return f"docker upgrade goes on skipping the images that were rolled back ({len(event.versions)})"
         case upgrade.UpgradeDropped():
-            return f"upgrade {event.number} can no longer be taken back: {event.reason}"
+            return f"upgrade {event.number} can no longer be rolled back: {event.reason}"
         case upgrade.ProjectForgotten():
-            return "its upgrades are forgotten"
+            return "the records of its upgrades are deleted"
         # The engine and its host
         case daemon.DaemonStarted():
             upgraded = f", upgraded from {event.upgraded_from}" if event.upgraded_from else ""

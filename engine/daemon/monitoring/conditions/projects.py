@@ -36,7 +36,7 @@ def upgrades(views: Views) -> Iterator[Condition]:
                 subject=state.project,
                 severity=Severity.WARNING,
                 cause=state.outcome.warning,
-                remedy=f"{more} The next `docker upgrade` that leaves nothing out ends this warning.",
+                remedy=f"{more} This warning ends when a `docker upgrade` succeeds without skipping anything.",
             )
     timer = views.timers.get(UPGRADES)
     if skipped := [notice for notice in timer.notices if notice.is_warning] if timer else []:
@@ -77,23 +77,36 @@ def _about_backups(state: BackupState, now_ns: int, *, is_deployed: bool) -> tup
         remedy += f" If the project is gone, run `{reset}`."
     if state.undecided and is_deployed and not state.failure:
         causes.append(f"the last backup of {project} lacks {'; and '.join(state.undecided)}")
-        remedy = "The next `docker backup` after that ends this warning."
+        remedy = "Once you have done that, the next `docker backup` ends this warning."
     if lost := listed(source.name for source in state.group.lost):
-        causes.append(f"only former backups of {project} have the earlier data of {lost}")
-        remedy = f"Those are kept. This ends when a backup has that data again, or with `{reset}`."
+        causes.append(
+            f"the earlier data of {lost} is missing from the latest backup of {project}, and is only in older backups"
+        )
+        remedy = (
+            "Those older backups are kept. This warning ends when a backup has that data again. "
+            f"If you no longer need that data, run `{reset}`."
+        )
     if state.is_overdue(now_ns) and is_deployed:
         causes.insert(0, f"no backup of {project} has succeeded for {_age(state, now_ns)}")
-        remedy = f"Check its timer. {remedy} If none is wanted, run `{reset}`."
+        remedy = (
+            "Check the timer or cron job that runs the backup. "
+            f"{remedy} If you no longer want these backups, run `{reset}`."
+        )
     return causes, remedy
 
 
 def _about_all_backups(state: BackupState, projects: Collection[str], now_ns: int) -> tuple[list[str], str]:
     causes = [f"`docker backup --all` has failed: {state.failure}"] if state.failure else []
-    remedy = "The next `docker backup --all` that takes all projects ends this warning."
+    remedy = "The next `docker backup --all` that gets through all projects ends this warning."
     if projects and state.is_overdue(now_ns):
         age = _age(state, now_ns)
-        causes.insert(0, f"`docker backup --all` has not finished for {age}, and should save {listed(projects)}")
-        remedy = f"Check its timer. {remedy} If none is wanted, run `docker backup reset --all`."
+        causes.insert(
+            0, f"`docker backup --all` has not completed a run for {age}, although it should back up {listed(projects)}"
+        )
+        remedy = (
+            "Check the timer or cron job that runs the backup. "
+            f"{remedy} If you no longer want these backups, run `docker backup reset --all`."
+        )
     return causes, remedy
 
 
