@@ -654,10 +654,12 @@ def _events_of(state: UpgradeState, command: UpgradeCommands) -> tuple[Event, ..
 def check_unlocked(state: UpgradeState) -> None:
     """Raise Rejected(CONFLICT) if the project is being upgraded or rolled back. The message says what to do."""
     if state.status in _OPEN:
-        remedy = shell.message(t"wait for its end, or abort it with `docker rollback {state.project}`")
+        remedy = shell.message(t"wait until it has finished, or abort it with `docker rollback {state.project}`")
         raise Rejected(Reason.CONFLICT, f"an upgrade of the project {state.project} is in progress: {remedy}")
     if state.is_locked:
-        raise Rejected(Reason.CONFLICT, f"a rollback of the project {state.project} is in progress: wait for its end")
+        raise Rejected(
+            Reason.CONFLICT, f"a rollback of the project {state.project} is in progress: wait until it has finished"
+        )
 
 
 DECIDER: Decider[UpgradeState] = Decider(

@@ -87,7 +87,7 @@ def _about_upgrades(state: UpgradeState, history: list[Recorded]) -> Iterator[Fa
     if state.breakage is not None:
         yield "error", f"{state.breakage.cause}. {state.breakage.remedy}"
     elif state.outcome.exit_code is ExitCode.BROKEN and not state.is_locked:
-        yield "now", "that error has ended"
+        yield "now", "that error is resolved"
     # The state forgets an upgrade that was rolled back at once.
     began = (
         recorded.event.upgrade for recorded in reversed(history) if isinstance(recorded.event, upgrade.UpgradeBegan)
@@ -102,7 +102,10 @@ def _about_upgrades(state: UpgradeState, history: list[Recorded]) -> Iterator[Fa
     if held := sorted({version.service for version in state.held_versions}):
         container = "" if state.is_of_compose else state.project.removeprefix(LONE_PREFIX)
         command = shell.command(t"{command_of(container, is_online=last is not None and last.is_online)} --retry")
-        yield "held back", f"versions of {', '.join(held)} that were rolled back; `{command}` deploys one"
+        yield (
+            "held back",
+            f"versions of {', '.join(held)} that were rolled back are skipped; to deploy one anyway, run `{command}`",
+        )
 
 
 def _about_backups(state: backup.BackupState, times: LocalTime) -> Iterator[Fact]:

@@ -61,7 +61,7 @@ class SuccessorWorker(UpgradeWorker):
         consent = self._client("docker", "upgrade", "--container", running[0])
         self._publish(registry, kinds, is_second=True)
         done = self._client("docker", "upgrade", "--all")
-        if done.returncode == 1 or "NOT COVERED" in done.stdout:
+        if done.returncode == 1 or "NOT UPDATED" in done.stdout:
             self._outcome.seen["ending"] = Ending.NOT_COVERED
             self._outcome.error = " ".join(output_of(done).partition("BECAUSE")[2].split())[:400]
             assert self._outcome.error, output_of(consent) + output_of(done)

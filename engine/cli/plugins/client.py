@@ -127,7 +127,10 @@ class Client:
 
     def _error_of(self, response: http.client.HTTPResponse, path: str) -> str:
         if response.status == HTTPStatus.NOT_FOUND and path != "/version" and not self._is_ishmael():
-            return "This command needs the Ishmael engine. Beside Docker, set DOCKER_HOST=unix:///run/ishmael.sock."
+            return (
+                "This command needs the Ishmael engine. "
+                "If Docker also runs on this host, set DOCKER_HOST=unix:///run/ishmael.sock."
+            )
         text = response.read().decode(errors="replace")
         with suppress(ValueError, LookupError, TypeError):
             text = json.loads(text)["message"]

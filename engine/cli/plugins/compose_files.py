@@ -31,8 +31,8 @@ def check_same_deployment(client: Client, compose: Compose, arguments: Namespace
         own = projects_in_folder(client, arguments)
         if own and project not in own:
             raise CommandError(
-                f"This folder has the project {own[0]}, but its files now name {project}, which was deployed from "
-                f"{former_folder}. Name the project that you mean with `-p`."
+                f"This folder was deployed as the project {own[0]}, but its files now name the project {project}, "
+                f"which was deployed from {former_folder}. Name the project that you mean with `-p`."
             )
 
     has_other_copy = is_elsewhere and _existing(labels.get(f"{COMPOSE}project.config_files", "").split(","))
@@ -40,8 +40,8 @@ def check_same_deployment(client: Client, compose: Compose, arguments: Namespace
         raise CommandError(
             shell.message(
                 t"{project} was deployed from {former_folder}, which still has its files. To deploy it from this "
-                t"folder from now on, add `-p {project}`. If this is another project, such as one for tests, name that "
-                t"with `-p`."
+                t"folder from now on, add `-p {project}`. "
+                t"If this is another project, such as one for tests, give it its own name with `-p`."
             )
         )
 
@@ -55,7 +55,10 @@ def check_same_deployment(client: Client, compose: Compose, arguments: Namespace
         named = {os.path.basename(path) for path in arguments.file}
         deployed = sorted({path for row in rows for path in labelled("config_files", row)})
         if dropped := next((path for path in deployed if os.path.basename(path) not in named), ""):
-            problem = f"{project} was deployed with {dropped}, which `-f` keeps Compose from reading"
+            problem = (
+                f"{project} was deployed with {dropped}, "
+                "which Compose does not read because it is not among your `-f` options"
+            )
             raise CommandError(shell.message(t"{problem}. Add `-f {dropped:path}`, or remove that file."))
     _check_same_files(compose, arguments, project, labelled("config_files"), labelled("environment_file"))
 
@@ -75,9 +78,10 @@ def _check_same_files(
         options = [word for path in files for word in ("-f", path)]
         options += [word for path in env_files for word in ("--env-file", path)]
         raise CommandError(
-            f"{project} was deployed with {unread[0]}, which this run does not read: "
+            f"{project} was deployed with {unread[0]}, which this command would not read: "
             f"add the options `{shell.command(t'{options}')}`.\n"
-            f"To do without that file, name the others with `-f`{'' if unread[0] in files else ' and `--env-file`'}."
+            "To deploy without that file, "
+            f"name only the other files with `-f`{'' if unread[0] in files else ' and `--env-file`'}."
         )
 
 

@@ -29,7 +29,7 @@ def _run(client: Client, arguments: Namespace) -> None:
         _list(client, path)
     elif arguments.forget:
         count = client.json("DELETE", path)["Forgotten"]
-        say(f"Forgot {count} upgrade{'s' if count != 1 else ''} of {arguments.project}.")
+        say(f"Deleted the rollback data of {count} upgrade{'s' if count != 1 else ''} of {arguments.project}.")
     else:
         _roll_back(client, f"{path}/rollback", arguments)
 
@@ -73,7 +73,9 @@ def _roll_back(client: Client, path: str, arguments: Namespace) -> None:
         outcome = client.post_json(path, None, query, plan["Registries"])["Outcome"]
     except KeyboardInterrupt:
         print(
-            shell.message(t"If the rollback has begun, it continues. `docker why {arguments.project}` shows it."),
+            shell.message(
+                t"If the rollback has begun, it continues. `docker why {arguments.project}` shows its result."
+            ),
             file=sys.stderr,
         )
         raise
@@ -84,7 +86,7 @@ def _roll_back(client: Client, path: str, arguments: Namespace) -> None:
 def _print_plan(project: str, plan: Mapping[str, Any]) -> None:
     upgrade = f"upgrade {plan['Number']}, which began {ago(plan['BeganAt']).lower()}"
     if plan["IsAbort"]:
-        data = " If the new version has started, the data goes back too." if plan["Restored"] else ""
+        data = " If the new version has started, the data is rolled back too." if plan["Restored"] else ""
         say(f"A rollback of {project} aborts {upgrade}.{data}")
         return
     say(f"A rollback of {project} to before {upgrade}, will:")
@@ -104,17 +106,27 @@ def _projects(client: Client) -> list[str]:
 
 PLUGIN = Command(
     "rollback",
-    "Put a Compose project back to before its last `docker upgrade`",
+    "Return a Compose project to its state before the last `docker upgrade`",
     _run,
     (
         Argument("project", "a Compose project", "PROJECT", "?", _projects),
         Argument("--with-data", "also restore the data, as it was before that upgrade"),
-        Argument("--to", "go back to before this upgrade, by its number in --list", "NUMBER"),
-        Argument("-f --force", "do not ask, and go on although another command has replaced containers since"),
-        Argument("--accept-folders", "go on although a folder of that upgrade is gone or was exchanged"),
+        Argument("--to", "roll back this upgrade and all later ones; --list shows the numbers", "NUMBER"),
+        Argument(
+            "-f --force",
+            "do not ask for confirmation, "
+            "and roll back even if another command has replaced containers since the upgrade",
+        ),
+        Argument(
+            "--accept-folders",
+            "roll back even if a data folder was removed or replaced since the upgrade; that folder is not restored",
+        ),
         Argument("--dry-run", "only print what would change"),
         Argument("--list", "list the upgrades of a project; without PROJECT, list the projects"),
-        Argument("--forget", "erase the old containers of all upgrades, with their secrets and snapshots"),
+        Argument(
+            "--forget",
+            "delete everything that is kept for rollbacks of the project: old containers, their secrets, and snapshots",
+        ),
     ),
     examples="rollback shop\nrollback --list shop\nrollback --to 2 --with-data shop",
 )

@@ -83,7 +83,8 @@ class _Run:
             if isinstance(error, KeyboardInterrupt) and self._is_applied:
                 say(
                     shell.message(
-                        t"The engine goes on with the check. `docker rollback {self.name}` aborts the upgrade."
+                        t"The upgrade continues in the engine, which is checking the new version. "
+                        t"To abort it, run `docker rollback {self.name}`."
                     )
                 )
                 raise
@@ -100,7 +101,7 @@ class _Run:
             problem = f"--min-age cannot tell the age of {ambiguous[0]}, which has both `image` and `build`"
             raise CommandError(f"{problem}. Remove `build` to pull it, or add `pull_policy: build` to build it.")
         if arguments.pull not in ("", "missing"):
-            raise CommandError(f"--pull has only the value `missing`: {arguments.pull}")
+            raise CommandError(f"--pull accepts only the value `missing`, not {arguments.pull}")
         containers = service_containers(self._client, self.name)
         overrides = compose_model.namespace_overrides(model, first_containers(containers))
         wanted = compose_model.services(model, self._compose.hashes(self.name, overrides))
@@ -160,7 +161,7 @@ class _Run:
                         continue
             wanted.append(name)
         if unbuilt:
-            say(f"Not built again, because that needs --build: {', '.join(unbuilt)}.")
+            say(f"The images of these services are not rebuilt without --build: {', '.join(unbuilt)}.")
         if not wanted:
             return {}
         names = (compose_model.image_of(self._model, name) for name in wanted)
@@ -177,7 +178,10 @@ class _Run:
         finally:  # The tags go back only now, because one image may be built from another.
             built = self._client.post_json(path_of(self.name, "built"), {"Images": images})
         if moved := [tag for tag, image_id in built.items() if image_id not in results.values()]:
-            raise CommandError(f"Another command has moved {moved[0]} meanwhile. Let no two projects build that name.")
+            raise CommandError(
+                f"Another command has moved the tag {moved[0]} during the build. "
+                "Make sure that no other project builds an image with that name."
+            )
         return {"FailedBuilds": failed, "Built": built}
 
     def _check_no_image_of_other_project(self, selected: Collection[str]) -> None:
@@ -196,7 +200,8 @@ class _Run:
             if (other := self._other_builder(inspected["Id"])) and service_containers(self._client, other):
                 raise CommandError(
                     f"{name} would get the image {image}, which the project {other} has built. Remove `image` from "
-                    f"{name}, so that each project has its own, and use --build. To deploy that image, remove `build`."
+                    f"{name}, so that each project has its own image, and use --build. "
+                    "To deploy the other project's image, remove `build` instead."
                 )
 
     def _other_builder(self, image_id: str) -> str:
@@ -340,24 +345,43 @@ def _record_failure(client: Client, name: str, arguments: Namespace, failure: st
 
 PLUGIN = Command(
     "upgrade",
-    "Update a Compose project, or put it back as it was",
+    "Update a Compose project, and roll it back if the update fails",
     _run,
     (
-        Argument("service", "update only these services, and those that are connected to them", "SERVICE", "*"),
+        Argument(
+            "service",
+            "update only these services, and those connected to them by depends_on or shared data",
+            "SERVICE",
+            "*",
+        ),
         *PROJECT_OPTIONS,
-        Argument("--all", "give all that runs the newer images of its tags, without reading any Compose file"),
+        Argument(
+            "--all", "update all running projects to the newest images of their tags, without reading any Compose file"
+        ),
         Argument("--except", "with --all: leave this project or container alone", "NAME", "*"),
-        Argument("--container", "do the same for one container, with its project, and let --all take it", "NAME"),
-        Argument("--force-recreate", "create the containers anew, even if nothing has changed"),
+        Argument(
+            "--container",
+            "like --all, but only for this container and its project; --all includes it from then on",
+            "NAME",
+        ),
+        Argument("--force-recreate", "recreate the containers, even if nothing has changed"),
         Argument("--build", "build all images that the Compose file builds"),
         Argument("--pull", "`missing`: pull only the images that are not on the host", "POLICY"),
-        Argument("--timeout", "how long the new version may take to work, such as 1h", "DURATION"),
-        Argument("--online", "stop only the services that change, and never take the data back after a failure"),
-        Argument("--no-rollback", "leave a failed upgrade in place"),
-        Argument("--retry", "deploy a version that was rolled back, or give SERVICE another volume for its data"),
+        Argument(
+            "--timeout", "how long to wait for the new version to work before the upgrade fails, such as 1h", "DURATION"
+        ),
+        Argument("--online", "stop only the services that change, and do not roll back the data if the upgrade fails"),
+        Argument("--no-rollback", "do not roll back if the upgrade fails"),
+        Argument(
+            "--retry",
+            "deploy a version that was rolled back, "
+            "or confirm that SERVICE may get another volume or folder for its data",
+        ),
         Argument("--remove-orphans", "remove the containers of services that are no longer in the Compose file"),
-        Argument("--dry-run", "only ask the registries, make the checks, and say what would change"),
-        Argument("--min-age", "deploy an image only if its tag has had it for this long, such as 3d", "DURATION"),
+        Argument("--dry-run", "only look for new images, run the checks, and print what would change"),
+        Argument(
+            "--min-age", "deploy a new image only after its tag has pointed to it for this long, such as 3d", "DURATION"
+        ),
     ),
     examples="upgrade\nupgrade -f /srv/wiki/compose.yaml --profile search\nupgrade --retry --timeout 1h wiki\n"
     "upgrade --container pihole\nupgrade --all --min-age 3d --except shop",

@@ -45,7 +45,7 @@ def upgrade_all(client: Client, arguments: Namespace) -> int:
     for candidate in candidates:
         project = candidate["Project"]
         if (name := project.removeprefix(_LONE_PREFIX)) in excepted:
-            rows.append({"Name": name, "Reason": "`--except` names it", "Remedy": "", "IsWarning": False})
+            rows.append({"Name": name, "Reason": "it is excluded with `--except`", "Remedy": "", "IsWarning": False})
         elif not candidate["Logins"]:
             rows += candidate["Uncovered"]
         elif outcome := _take(client, project, options, _logins(client, candidate["Logins"]), rows):
@@ -53,7 +53,7 @@ def upgrade_all(client: Client, arguments: Namespace) -> int:
     if rows:
         say("")
         cells = ((row["Name"].removeprefix(_LONE_PREFIX), f"{row['Reason']}. {row['Remedy']}") for row in rows)
-        print_table(("NOT COVERED", "BECAUSE"), cells)
+        print_table(("NOT UPDATED", "BECAUSE"), cells)
     notices = [_notice(row) for row in rows if not row.get("IsRefusal")]
     for candidate in client.json("GET", "/updates"):
         texts = (f"In {candidate['Project']}, {sentence}" for sentence in candidate["Pinned"])
@@ -92,7 +92,9 @@ def _check_options(arguments: Namespace, *own: str) -> None:
     allowed = (*own, "min_age", "dry_run", "run", "parser")
     if other := [name for name, value in vars(arguments).items() if value and name not in allowed]:
         option = "the name of a service" if other[0] == "service" else f"--{other[0].replace('_', '-')}"
-        raise CommandError(f"--{own[0]} only brings newer images for what runs, so it cannot take {option}.")
+        raise CommandError(
+            f"--{own[0]} only updates the images of running containers, so it cannot be combined with {option}."
+        )
 
 
 def _local_client(client: Client) -> Client:
@@ -100,7 +102,10 @@ def _local_client(client: Client) -> Client:
     command = [*client.docker, "context", "inspect", "--format", "{{.Endpoints.docker.Host}}"]
     address = subprocess.run(command, stdout=subprocess.PIPE, text=True, check=False).stdout.strip()
     if not address.startswith("unix://"):
-        raise CommandError("--all acts for the users of the engine's host. Run it there, with a unix socket.")
+        raise CommandError(
+            "--all uses the registry logins of the users on the engine's host. "
+            "Run it on that host, connected through a unix socket."
+        )
     os.environ["DOCKER_HOST"] = address
     os.environ.pop("DOCKER_CONTEXT", None)
     return client.without_options()
@@ -118,7 +123,7 @@ def _logins(client: Client, users: Sequence[Any]) -> dict[str, Any]:
                 account = account_of(user["Uid"], "/")
                 logins |= account.call(partial(logins_for, user["Registries"], ()))
             except CommandError as error:
-                say(f"The logins of the user {user['Uid']} are not used. {error}")
+                say(f"The registry logins of the user {user['Uid']} cannot be read, so they are not used. {error}")
     missing = {registry for user in users for registry in user["Registries"]} - logins.keys()
     return logins | logins_for(sorted(missing), client.global_options)
 
@@ -165,12 +170,15 @@ def _run(
 
 def await_outcome(client: Client, project: str) -> Any:
     """Return the outcome of an upgrade during which the engine has gone."""
-    say("The upgrade was interrupted. Waiting for the engine to end it.")
+    say("The upgrade was interrupted. Waiting for the engine to come back and report the result.")
     for _ in range(ENGINE_RETURN_S):
         with suppress(ConnectionLostError):
             return client.json("GET", path_of(project, "outcome"))
         time.sleep(1)
-    line = t"The engine does not answer. It ends the upgrade at its next start; see `docker why {project}` then."
+    line = (
+        t"The engine does not answer. It will deal with the interrupted upgrade when it starts again. "
+        t"Run `docker why {project}` then to see the result."
+    )
     return {"ExitCode": BROKEN, "Lines": [shell.message(line)], "Details": []}
 
 
@@ -179,5 +187,5 @@ def path_of(project: str, verb: str) -> str:
 
 
 def _notice(row: Mapping[str, Any]) -> Notice:
-    fact = f"{row['Name']} is not covered, because {row['Reason']}."
+    fact = f"{row['Name']} is not updated automatically, because {row['Reason']}."
     return Notice(fact, f"{fact} {row['Remedy']}".rstrip(), row["Name"], row["IsWarning"])

@@ -77,7 +77,7 @@ class RunLocks:
         """Note a sign of life from the holder of a lock, and return the lock."""
         lock = self._by_project.get(project)
         if lock is None or lock.lock_id != lock_id:
-            raise Rejected(Reason.CONFLICT, f"this run has lost its lock on {project}: try again")
+            raise Rejected(Reason.CONFLICT, f"this command has lost its lock on the project {project}: try again")
         lock.heard_at = trio.current_time()
         return lock
 

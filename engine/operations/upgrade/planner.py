@@ -102,8 +102,14 @@ class UpgradePlanner:
             if not run.request.no_rollback:
                 await self._rehearsal.check_return(plan.containers, self._replaced(run), cause)
         except Rejected as error:
-            text = f"a failed upgrade could not be rolled back: {error.message}"
-            refusals.append(refusal("rollback", text, "Change that, or use `docker upgrade --no-rollback`."))
+            text = f"if this upgrade failed, it could not be rolled back: {error.message}"
+            refusals.append(
+                refusal(
+                    "rollback",
+                    text,
+                    "Fix that problem, or upgrade without a rollback by using `docker upgrade --no-rollback`.",
+                )
+            )
         return run._replace(survey=survey._replace(refusals=refusals))
 
     def _replaced(self, run: Run) -> list[ContainerState]:

@@ -134,7 +134,10 @@ class RollbackRehearsal:
         await self._snapshots.rehearse(snapshots)
         found = (
             *await self._host.bind_warnings(starting.values()),
-            *(f"{state.name} is paused during the restore, because it mounts a folder above" for state in paused),
+            *(
+                f"{state.name} is paused during the restore, because it mounts a parent folder of the restored data"
+                for state in paused
+            ),
             *warnings(rollback, removals, views),
             *await self._snapshots.restore_warnings(snapshots),
         )

@@ -111,9 +111,14 @@ class RollbackOperations:
                 return state
         container = views.containers.named(name)
         if container is not None and (project := project_of(container.config.labels)) not in ("", name):
-            raise Rejected(Reason.INVALID, f"only a whole project goes back, and {name} belongs to {project}")
+            raise Rejected(
+                Reason.INVALID,
+                f"only a whole project can be rolled back, and the container {name} belongs to the project {project}",
+            )
         hint = "`docker undo --replace` brings back containers that another command has replaced"
-        raise Rejected(Reason.NOT_FOUND, f"no project named {name} has a `docker upgrade` to take back; {hint}")
+        raise Rejected(
+            Reason.NOT_FOUND, f"no project named {name} has a `docker upgrade` that can be rolled back; {hint}"
+        )
 
     def snapshots_of(self, upgrade: Upgrade) -> list[SnapshotState]:
         return list(filter(None, map(self._store.views.snapshots.ready, upgrade.snapshots)))
@@ -133,7 +138,7 @@ class RollbackOperations:
             DropUpgrade(project=name, number=upgrade.number, reason=reason) for upgrade in state.kept
         ]
         if state.breakage is not None and state.breakage.number:
-            breakage = replace(state.breakage, number=0, remedy="Repair it.")
+            breakage = replace(state.breakage, number=0, remedy="Repair the project.")
             commands.append(SetBreakage(project=name, breakage=breakage))
         if not targets.has_containers(state, views):
             commands.append(ForgetProject(project=name))
@@ -181,7 +186,7 @@ class RollbackOperations:
             rehearsed = await self._rehearsal.rehearse(state.scope, rollback)
             rehearsed = rehearsed._replace(warnings=(*rollback.warnings, *rehearsed.warnings))
             if not rehearsed.actions and not rollback.restore:
-                raise Rejected(Reason.CONFLICT, "its containers are running already")
+                raise Rejected(Reason.CONFLICT, "the containers from before that upgrade are already running")
             result = RollbackResult(
                 upgrade, rehearsed, list(map(store.views.snapshots.find, rollback.restore)), revision
             )
@@ -209,7 +214,7 @@ class RollbackOperations:
             state.numbered(options.to) if options.to else targets.default_target(state, with_data=options.with_data)
         )
         if target is None:
-            problem = f"has no upgrade {options.to}" if options.to else "has no upgrade that was not taken back"
+            problem = f"has no upgrade {options.to}" if options.to else "has no upgrade left to roll back"
             raise Rejected(
                 Reason.NOT_FOUND,
                 shell.message(t"{state.project} {problem}; see `docker rollback --list {state.project}`"),
@@ -220,19 +225,24 @@ class RollbackOperations:
         views = self._store.views
         present = await self._observer.members(state.project)
         if not options.force and were_replaced_by_others(state, upgrade, [member.container_id for member in present]):
-            problem = "another command has replaced containers since, and that would be taken back too"
-            raise Rejected(Reason.CONFLICT, f"{problem}; if you mean that, use --force")
+            problem = "another command has replaced containers since that upgrade, and the rollback would undo that too"
+            raise Rejected(Reason.CONFLICT, f"{problem}; to roll back anyway, use --force")
         snapshots = self.snapshots_of(upgrade)
         exchanged = [snapshot for snapshot in snapshots if await self._is_exchanged(snapshot)]
         if exchanged and not options.accept_folders:
-            problem = f"the {exchanged[0].data.kind} {exchanged[0].volume} is gone or was exchanged"
-            raise Rejected(Reason.CONFLICT, f"{problem}; bring it back, or if that was meant, use --accept-folders")
+            problem = f"the {exchanged[0].data.kind} {exchanged[0].volume} was removed or replaced after that upgrade"
+            raise Rejected(
+                Reason.CONFLICT,
+                f"{problem}; put the original back, or use --accept-folders to roll back without restoring it",
+            )
         lost = set(upgrade.saved_data).difference(snapshot.volume for snapshot in snapshots)
         if options.with_data and (lost or not snapshots):
             problem = (
-                f"its snapshot of {min(lost)} was removed" if lost and upgrade.snapshot_at else "it has saved no data"
+                f"its snapshot of {min(lost)} was removed"
+                if lost and upgrade.snapshot_at
+                else "that upgrade has no snapshot of any data"
             )
-            raise Rejected(Reason.CONFLICT, f"{problem}; leave out --with-data")
+            raise Rejected(Reason.CONFLICT, f"{problem}; to roll back only the containers, leave out --with-data")
         restore = [snapshot.reference for snapshot in snapshots if options.with_data and snapshot not in exchanged]
         later = (
             kept_upgrade
@@ -244,7 +254,8 @@ class RollbackOperations:
             keep_as=self._snapshots.new_name("rollback-", [snapshot.volume for snapshot in snapshots]),
             held_versions=tuple(version for later_upgrade in later for version in later_upgrade.versions),
             warnings=tuple(
-                f"The {snapshot.data.kind} {snapshot.volume} was exchanged, and stays as it is."
+                f"The {snapshot.data.kind} {snapshot.volume} was removed or replaced after that upgrade, "
+                "so the rollback leaves it as it is."
                 for snapshot in exchanged
             ),
         )

@@ -35,7 +35,9 @@ from engine.planning.upgrade.tags import Answer
 from engine.planning.upgrade.wanted import UpgradeRequest
 
 POLL_S = 0.05
-_CLIENT_GONE = Failure(cause="`docker upgrade` was ended, or has lost its connection", is_interruption=True)
+_CLIENT_GONE = Failure(
+    cause="The `docker upgrade` command was stopped, or has lost its connection to the engine", is_interruption=True
+)
 
 
 class Preview(msgspec.Struct, frozen=True, kw_only=True, rename="pascal"):
@@ -229,7 +231,10 @@ class UpgradeRuns:
             await send(f"Updating {messages.described(upgrade.changes)}.")
             stopped = {*session.assignment.stopped_services, *(state.service for state in run.plan.restarted())}
             if connected := stopped - upgrade.changes.keys():
-                await send(f"Also restarting, for a consistent snapshot: {', '.join(sorted(connected))}.")
+                await send(
+                    "These services are also restarted, so that the snapshot is consistent: "
+                    f"{', '.join(sorted(connected))}."
+                )
             return await self._follow(session, run, upgrade, lock, send)
         finally:
             if session.needs_client:

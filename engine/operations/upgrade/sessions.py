@@ -104,7 +104,7 @@ TRANSITIONS: Mapping[Phase, Collection[Phase]] = {
     Phase.ABORTED_WITH_DATA: (),
 }
 """The phases that can follow each one. A failed `compose up` leads back to SAVED, because it may be repeated."""
-_ABORTED = Failure(cause="`docker rollback` has aborted it")
+_ABORTED = Failure(cause="`docker rollback` has aborted the upgrade")
 
 
 class StepRun:
@@ -276,8 +276,13 @@ class Sessions:
             volume = views.volumes.get(data.name)
             is_new = upgrade is not None and volume is not None and volume.created_at >= upgrade.began_at
             if not (is_new or any(is_within(data, known) for known in session.assignment.writable)):
-                cause = f"{container.name} would write to {data.name}, which the snapshot does not know"
-                session.fail(Failure(cause=f"{cause}. Mount it in a service too", is_interruption=True))
+                cause = f"{container.name} would write to {data.name}, which is not covered by the snapshot"
+                session.fail(
+                    Failure(
+                        cause=f"{cause}. To have it covered, also mount it in a service of the Compose file",
+                        is_interruption=True,
+                    )
+                )
                 raise Rejected(Reason.CONFLICT, cause)
 
     def admitting(self, token: str, projects: Collection[str]) -> AbstractContextManager[None]:

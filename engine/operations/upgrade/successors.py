@@ -76,7 +76,7 @@ class Succession:
                 await self._tools.start(state, cause)
                 self._to_start.pop(0)
         except (Rejected, DriverError) as error:
-            step = "created anew" if self._to_replace else "started"
+            step = "recreated" if self._to_replace else "started"
             return f"{state.name} cannot be {step}: {error.message.rstrip('.')}"
         return ""
 

@@ -115,7 +115,11 @@ class Updates:
                 request = replace(request, no_rollback=record.no_rollback, timeout=record.timeout_ns)
             elif options.is_repeated and not (await self._planner.plan(project, request)).survey.snapshot_trees:
                 running = next(state for state in containers if not is_stopped(state))
-                await send(Uncovered(project, "it has no data that a snapshot would cover", consent(running)))
+                await send(
+                    Uncovered(
+                        project, "it has no volume or folder with data that a snapshot could save", consent(running)
+                    )
+                )
                 return None
             preview = await self._runs.preview(project, request, logins, cause)
             errors = {} if request.dry_run else await self._pull(project, preview.pulls, logins, send, cause)
@@ -132,7 +136,7 @@ class Updates:
     ) -> dict[str, str]:
         """Pull images by their digests, which moves no tag. Return the error of each service for which that fails."""
         states = {state.service: state for state in self._store.views.containers.of_scope(project_scope(project))}
-        errors = {service: "it has taken too long" for service in pulls if pulls[service]}
+        errors = {service: "it has timed out" for service in pulls if pulls[service]}
         with trio.move_on_after(PULLS_S_MAX):
             for service in list(errors):
                 (name,) = pulls[service]

@@ -58,7 +58,7 @@ REPAIR_INTERVAL_S = 2.5
 _ENGINE_GONE = Failure(cause="The engine or the host has restarted", is_interruption=True)
 _SIGNALLED = 128
 """The docker CLI exits with more than this if a signal has ended Compose."""
-_UNATTENDED = "because the new version has run for over an hour without the engine"
+_UNATTENDED = "because the new version has run for over an hour while the engine was down"
 _TERMS = SnapshotTerms(keep_for_ns=0, has_any_size=True)
 """An upgrade's snapshot expires as soon as no upgrade needs it. The plan has checked its size."""
 
@@ -216,7 +216,7 @@ class UpgradeWorkflow:
             if stop.exit_code and stop.failed_hook in upgrade.services:
                 return f"A `pre_stop` hook of {stop.failed_hook} has failed"
             return f"`docker compose stop` has failed with exit code {stop.exit_code}" if stop.exit_code else ""
-        return "`docker compose stop` has not ended in time"
+        return "`docker compose stop` has not finished in time"
 
     async def _run_up(self, session: Session, check: Check) -> None:
         while (up := await session.run_step(Step.UP)).exit_code:

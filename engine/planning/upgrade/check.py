@@ -410,7 +410,9 @@ class Check:
                 yield _Status(service, activity, f"{service} {text}", state, was_unwell or was_failing)
         for service, count in expected.replicas.items():
             if present[service] < count:
-                yield _Status(service, _Activity.STOPPED, f"{service} has {present[service]} of its {count} containers")
+                yield _Status(
+                    service, _Activity.STOPPED, f"{service} has only {present[service]} of its {count} containers"
+                )
 
     def _activity_of(
         self, observation: Observation, member: Member | None, *, is_job: bool

@@ -78,17 +78,25 @@ def coverage_of(
         return Coverage([obstacle])
     newest = {state.service: state for state in members}
     if gone := sorted(jobs - newest.keys()):
-        remedy = "Run `docker upgrade` in its folder, or deploy it again."
-        return Coverage([Uncovered(project, f"the container of its job {gone[0]} is gone", remedy, is_warning=True)])
+        remedy = "Run `docker upgrade` in the project's folder, or deploy the project again."
+        return Coverage(
+            [
+                Uncovered(
+                    project, f"the container of its one-time service {gone[0]} was removed", remedy, is_warning=True
+                )
+            ]
+        )
     owners = {name: _owners(state, views) & names for name, state in newest.items()}
     unasked = [state for state in running if state.service not in jobs and not _has_policy(state)] if not record else []
     reasons = {name: reason for name, state in newest.items() if (reason := _reason_to_keep(state, views))}
     guests = {name: [guest for guest in owners if name in owners[guest]] for name in owners}
     for name in with_dependents((state.service for state in unasked), guests):
-        reasons.setdefault(name, ("it has no restart policy, or serves a container without one", consent(newest[name])))
+        reasons.setdefault(
+            name, ("it has no restart policy, or is needed by a container that has none", consent(newest[name]))
+        )
     # A new job must not migrate the data of a service that stays as it is.
     for name in awaited_jobs(containers, by=reasons).difference(reasons):
-        reasons[name] = ("the service that awaits it is not updated", "")
+        reasons[name] = ("the service that waits for it to complete is not updated", "")
     label = "{}" if project.startswith(LONE_PREFIX) else f"{project}/{{}}"
     uncovered = [Uncovered(label.format(name), *reasons[name]) for name in sorted(reasons)]
     services = {
@@ -110,7 +118,10 @@ def coverage_of(
 
 def consent(state: ContainerState) -> str:
     """Return the advice for a container that the timer takes only after a person's upgrade."""
-    return shell.message(t"Run `docker upgrade --container {state.name}` once. Only data in mounts is kept.")
+    return shell.message(
+        t"To include it, run `docker upgrade --container {state.name}` once. "
+        t"An update keeps only the data in volumes and bind mounts."
+    )
 
 
 def _obstacle(
@@ -124,25 +135,30 @@ def _obstacle(
     if not running:
         return Uncovered(name, "it is stopped")
     if any(label in (state.config.labels or {}) for state in running for label in (TASK_LABEL, *ORCHESTRATOR_LABELS)):
-        return Uncovered(name, "it is a task of an orchestrator")
+        return Uncovered(name, "it is managed by an orchestrator, such as Swarm")
     if any(state.host.auto_remove for state in running):
         return Uncovered(name, "it was started with `--rm`")
     if Gap.HOOK in gaps or (record and record.has_hooks):
         return Uncovered(name, "it has a hook, which only Compose can run", "Update it with `docker upgrade`.")
     has_consent = bool(record) or (name == project and any(map(_has_policy, running)))
     if Gap.FILES in gaps:
-        remedy = "Create the container anew, and mount those files if it still needs them."
-        return Uncovered(name, "the files that were copied into it are too large to keep", remedy, has_consent)
+        remedy = "Recreate the container, and mount those files if it still needs them."
+        return Uncovered(
+            name,
+            "the files that were copied into it are too large to carry over to a new container",
+            remedy,
+            has_consent,
+        )
     if not all(state.recipe for state in members):
         remedy = shell.message(
             t"Run `docker upgrade --force-recreate` in its folder. If another program deploys it, run "
-            t"`docker snapshot create --project {name}`, and let that program create its containers anew."
+            t"`docker snapshot create --project {name}`, and then let that program recreate the containers."
         )
         if name != project:
-            remedy = "Save its data with `docker snapshot create`, and create the container anew."
-        return Uncovered(name, "Docker or an earlier version has created it", remedy, has_consent)
+            remedy = "Save its data with `docker snapshot create`, and then recreate the container."
+        return Uncovered(name, "it was created by Docker or by an earlier version of Ishmael", remedy, has_consent)
     if not has_consent:
-        reason = "it has no restart policy" if name == project else "it is in no Compose project"
+        reason = "it has no restart policy" if name == project else "it is not part of a Compose project"
         return Uncovered(name, reason, consent(running[0]))
     return None
 
@@ -166,9 +182,9 @@ def _reason_to_keep(state: ContainerState, views: Views) -> tuple[str, str] | No
     name = state.config.image
     repository = "" if state.image_id.endswith(f":{name}") else parse(name).repository
     if image is None or not any(source.startswith(f"{repository}@") for source in image.sources):
-        return f"its image was not pulled as {name}", ""
+        return f"its image was not pulled from a registry under the name {name}", ""
     if any(point.image_id != tagged_id(point.source, views.images) for point in state.mounts if point.image_id):
-        return "an image that it mounts has lost its name", "Update it with `docker upgrade`."
+        return "the tag of an image that it mounts was moved or removed", "Update it with `docker upgrade`."
     return None
 
 

@@ -50,7 +50,7 @@ def _tcp_ports(*ports: str) -> frozenset[int]:
 def ailment_of(state: ContainerState) -> str:
     """Return what is wrong with a container that runs, such as "is unhealthy"; "" if nothing is known to be."""
     if state.network_lost_at:
-        return "has lost the network that it shares"
+        return "has lost the network that it shares with another container"
     return "is unhealthy" if state.health.status is HealthStatus.UNHEALTHY else ""
 
 

@@ -49,7 +49,10 @@ class RollbackFacts(NamedTuple):
     def omissions(self) -> list[Omission]:
         found = [replace(about_exposed(self.exposed), is_warning=False)] if self.exposed else []
         if self.other_readers:
-            text = f"Containers of other projects may still see the newer files: {listed(self.other_readers)}"
+            text = (
+                "These containers of other projects may still see the files from before the rollback: "
+                f"{listed(self.other_readers)}"
+            )
             advice = "Restart those containers with `docker restart`."
             found.append(Omission(key="readers", text=text, advice=advice, is_warning=False))
         return found
@@ -80,20 +83,34 @@ def described(changes: Mapping[str, str]) -> str:
 
 def about_exposed(services: Collection[str]) -> Omission:
     """Return the warning that Compose would deploy held-back versions, because a tag or the file leads to them."""
-    text = f"A plain `docker compose up` would deploy that version of {listed(services)}, without a snapshot"
-    return Omission(key=EXPOSED, text=text, advice="Before any `up`, put what runs into the file.")
+    text = (
+        f"The new version of {listed(services)} was rolled back, "
+        "but a plain `docker compose up` would deploy it again, without a snapshot"
+    )
+    return Omission(
+        key=EXPOSED,
+        text=text,
+        advice="Before you run `docker compose up`, "
+        "edit the Compose file so that it has the image version and the settings that are running now.",
+    )
 
 
 def exposed_by(project: str, state: UpgradeState, services: Collection[str]) -> Outcome:
     """Return the outcome for a project whose tag the upgrade of `project` has moved to a version that is held back."""
-    fact = f"The upgrade of {project} has moved a tag to a version that was rolled back in {state.project}."
+    fact = (
+        f"The upgrade of {project} has moved an image tag that {state.project} also uses. "
+        f"The tag now points to a version that was rolled back in {state.project}."
+    )
     outcome = _outcome(state.project, [fact], [], [about_exposed(services)], state.breakage)
     return replace(outcome, reasons=(*state.outcome.reasons, EXPOSED))
 
 
 def about_other_projects(exposed: Collection[str]) -> Omission:
     """Return the counterpart of `exposed_by`, for the project that was upgraded."""
-    text = f"A plain `docker compose up` in {listed(exposed)} would now deploy a version that was rolled back there"
+    text = (
+        f"This upgrade has moved an image tag that is shared with {listed(exposed)}. "
+        "A plain `docker compose up` there would now deploy a version that was rolled back before"
+    )
     advice = shell.message(t"See `docker why {min(exposed)}`.")
     return Omission(key="exposed elsewhere", text=text, advice=advice, is_warning=False)
 
@@ -132,7 +149,7 @@ def without_containers(project: str, other_projects: Collection[str]) -> Outcome
     facts = [f"Nothing was done, because {project} has no containers."]
     advice = "Start it with `docker compose up -d`."
     if other_projects:
-        facts.append(f"This folder runs under another name: {listed(other_projects)}.")
+        facts.append(f"The containers from this folder run under another project name: {listed(other_projects)}.")
         advice = shell.message(t"Repeat the command with `-p {min(other_projects)}`.")
     return Outcome(exit_code=ExitCode.INCOMPLETE, lines=tuple(map(_line, (*facts, f"To do: {advice}"))))
 
@@ -164,7 +181,7 @@ def dry_run(
 
     Webhooks send it (`is_news`) only if `new_digests` has a digest that the previous dry run did not report.
     """
-    result = f"A run would update {described(changes) or 'nothing'} in {state.project}."
+    result = f"An upgrade would update {described(changes) or 'nothing'} in {state.project}."
     advice = [shell.message(t"Run `{command}`.")] if changes else []
     outcome = _outcome(state.project, [result], advice, reasons, state.breakage)
     details = (*outcome.details, "This was a dry run. Nothing was pulled, built or changed.")
@@ -195,10 +212,10 @@ def kept(
     """
     facts = [f"{project} was updated: {described(upgrade.changes)}."]
     if crashed:
-        facts.append(f"{listed(crashed)} crashed on the way, and then worked.")
-    advice = "Repair it. The upgrade was kept, because nothing is worse than before."
+        facts.append(f"{listed(crashed)} crashed during the upgrade, but then recovered.")
+    advice = "Repair that service. The upgrade was not rolled back, because nothing works worse than before it."
     reasons = [
-        Omission(key=UNREPAIRED, text=f"As before, {text}", advice=advice, exit_code=ExitCode.INCOMPLETE)
+        Omission(key=UNREPAIRED, text=f"As before the upgrade, {text}", advice=advice, exit_code=ExitCode.INCOMPLETE)
         for text in unrepaired
     ]
     return _outcome(
@@ -215,7 +232,9 @@ def breakage_of(project: str, upgrade: Upgrade, failure: Failure, reason: str, e
     with_data = ["--with-data"] if upgrade.saved_data and upgrade.snapshot_at and not upgrade.is_online else []
     return Failure(
         cause=f"The upgrade of {project} has failed, and was not rolled back {reason}. {failure.cause}",
-        remedy=shell.message(t"Repair it, or go back with `docker rollback {with_data} {project}`."),
+        remedy=shell.message(
+            t"Repair the project, or return to the old version with `docker rollback {with_data} {project}`."
+        ),
         container_ids=failure.container_ids,
         members=earlier.members if earlier else upgrade.checked_members,
         number=earlier.number if earlier and earlier.number else upgrade.number,
@@ -239,11 +258,14 @@ def old_version_broken(
     """
     assert state.rollback is not None
     upgrade = state.numbered(state.rollback.number)
-    remedy = "Repair it."
+    remedy = "Repair the project."
     if upgrade and upgrade.saved_data and not state.data_restored_at and not state.open:
-        remedy = shell.message(t"If it needs its old data, run `docker rollback --with-data {state.project}`.")
+        remedy = shell.message(
+            t"If the old version needs the data from before the upgrade, "
+            t"run `docker rollback --with-data {state.project}`."
+        )
     elif way_back := _way_back_for_data(state):
-        remedy = f"If it needs its old data, {way_back}"
+        remedy = f"If the old version needs the data from before the upgrade, {way_back}"
     breakage = Failure(
         cause=f"{state.project} was rolled back, but the old version does not work. {failure.cause}",
         remedy=remedy,
@@ -267,14 +289,18 @@ def not_rolled_back(state: UpgradeState, errors: Sequence[str]) -> tuple[Outcome
     assert rollback is not None
     facts = [f"The rollback has failed: {state.error}."]
     facts.append(
-        f"The return to the newer version has failed too: {'; '.join(errors)}." if errors else "It was undone."
+        f"Returning to the newer version has failed too: {'; '.join(errors)}."
+        if errors
+        else "The rollback's changes were undone."
     )
     if state.open and rollback.failure:
-        breakage = breakage_of(project, state.open, rollback.failure, "because that has failed", state.breakage)
-        breakage = replace(breakage, remedy=f"First remove what has made the rollback fail. {breakage.remedy}")
+        breakage = breakage_of(
+            project, state.open, rollback.failure, "because the rollback has failed too", state.breakage
+        )
+        breakage = replace(breakage, remedy=f"First fix the problem that made the rollback fail. {breakage.remedy}")
     elif errors:
         cause = f"The rollback of {project} has failed, and could not be undone. {errors[0]}"
-        breakage = Failure(cause=cause, remedy="Repair it.", container_ids=(), members=rollback.former)
+        breakage = Failure(cause=cause, remedy="Repair the project.", container_ids=(), members=rollback.former)
     else:
         outcome = _outcome(project, [f"{project} was not rolled back.", *facts], ["Try again."], (), state.breakage)
         return replace(outcome, exit_code=max(outcome.exit_code, ExitCode.INCOMPLETE)), state.breakage
@@ -291,7 +317,7 @@ def rolled_back(state: UpgradeState, breakage: Failure | None, facts: RollbackFa
     data = list(about_data(state, upgrade, facts.other_writers))
     details = [*rollback.warnings, *facts.notes]
     if rollback.held_versions:
-        details.append("`docker upgrade` skips that version until there is another, or you use `--retry`.")
+        details.append("`docker upgrade` now skips the new version, until there is another or you use `--retry`.")
     if failure is None or upgrade is None:
         result = f"{project} was rolled back" + (f" to before upgrade {upgrade.number}." if upgrade else ".")
         outcome = _outcome(project, [result, *data], list(_about_lost_writes(state)), facts.omissions, breakage)
@@ -307,20 +333,24 @@ def rolled_back(state: UpgradeState, breakage: Failure | None, facts: RollbackFa
         data.insert(0, f"{broken} did not work before the upgrade either.")
         advice.append(f"Repair {broken}.")
     if way_back := _way_back_for_data(state):
-        advice.append(f"If a migration is half done, {way_back}")
+        advice.append(f"If the new version has left a data migration half done, {way_back}")
     elif rollback.may_have_written and upgrade.unsaved_data:
-        advice.append("Check the data that was left out, because the new version could write it.")
+        advice.append("Check the data that was left out of the snapshot, because the new version may have changed it.")
     advice += _about_lost_writes(state)
     if failure.is_timeout and upgrade.is_online:
-        advice.append("If it only needs more time, repeat the command with `--retry --timeout 1h`.")
+        advice.append("If the new version only needs more time, repeat the command with `--retry --timeout 1h`.")
     elif failure.is_timeout:
-        risk = "; a second failure then takes that hour's writes back" if upgrade.saved_data else ""
-        advice.append(shell.message(t"If it only needs more time, run `{command} --retry --timeout 1h`{risk}."))
+        risk = "; if that fails too, up to an hour of data changes is rolled back" if upgrade.saved_data else ""
+        advice.append(
+            shell.message(t"If the new version only needs more time, run `{command} --retry --timeout 1h`{risk}.")
+        )
     elif failure.is_interruption and rollback.held_versions:
-        advice.append(shell.message(t"That was the second time in a row. Run `{command} --retry`."))
+        advice.append(
+            shell.message(t"That was the second unsuccessful attempt in a row. To try again, run `{command} --retry`.")
+        )
     elif not rollback.held_versions:
-        advice.append(shell.message(t"Run `{command}` again, unless a timer does."))
-    details.insert(0, f"The upgrade was: {described(upgrade.changes)}.")
+        advice.append(shell.message(t"Run `{command}` again, or wait for the nightly update if you use it."))
+    details.insert(0, f"The upgrade tried to update {described(upgrade.changes)}.")
     outcome = _outcome(
         project,
         [f"{result}.", f"{failure.cause}.", *data],
@@ -347,7 +377,10 @@ def _about_lost_writes(state: UpgradeState) -> Iterator[str]:
     if state.data_restored_at and saved and any(member.baseline is Baseline.WORKING for member in rollback.wanted):
         source = saved[0] if len(saved) == 1 else "VOLUME_OR_FOLDER"
         command = shell.command(t"docker volume create -o from={source}@{rollback.keep_as} copy")
-        yield f"To see those writes, run `{command}`, and mount `copy`."
+        yield (
+            f"To see the data as it was just before the rollback, run `{command}`, "
+            "and mount the volume `copy` in a container."
+        )
 
 
 def _way_back_for_data(state: UpgradeState) -> str:
@@ -358,7 +391,7 @@ def _way_back_for_data(state: UpgradeState) -> str:
         return ""
     return shell.message(
         t"run `docker rollback --with-data --to {upgrade.number} {state.project}`. "
-        t"That restarts the project, and takes back all that was written since {_utc_second(upgrade.snapshot_at)} UTC."
+        t"That restarts the project, and undoes all changes to its data since {_utc_second(upgrade.snapshot_at)} UTC."
     )
 
 
@@ -373,22 +406,39 @@ def about_data(state: UpgradeState, upgrade: Upgrade | None, other_writers: Sequ
     if state.data_restored_at:
         since = _utc_second(upgrade.snapshot_at) if upgrade else "the update"
         writes = f"What was written between {since} and {_utc_second(state.data_restored_at)} UTC"
-        yield f"The data went back. {writes} is in the snapshot @{state.rollback.keep_as} for seven days."
+        yield (
+            f"The data was rolled back too. {writes} is kept in the snapshot @{state.rollback.keep_as} for seven days."
+        )
         if upgrade and upgrade.paused_services:
-            yield f"The data of these unchanged services went back too: {listed(upgrade.paused_services)}."
+            yield (
+                "The data of these services was also rolled back, although they had no update: "
+                f"{listed(upgrade.paused_services)}."
+            )
         if other_writers:
-            yield f"What these containers of other projects wrote there went back too: {listed(other_writers)}."
+            yield (
+                "These containers of other projects write to the same data, so their changes were also rolled back: "
+                f"{listed(other_writers)}."
+            )
     else:
-        yield "No data went back."
+        yield "No data was rolled back."
     if upgrade and upgrade.unsaved_data and (state.data_restored_at or state.rollback.may_have_written):
         for start in range(0, len(upgrade.unsaved_data), NAMES_MAX):  # All are named, and a line has a limit.
-            yield f"Left out, and not restored: {listed(upgrade.unsaved_data[start : start + NAMES_MAX])}."
+            yield (
+                "This data was left out of the snapshot, so it was not restored: "
+                f"{listed(upgrade.unsaved_data[start : start + NAMES_MAX])}."
+            )
 
 
 def _about_kills(upgrade: Upgrade) -> Iterator[Omission]:
     if names := listed(upgrade.killed_services):
-        text = f"{names} did not stop in time and was killed, so the snapshot lacks what it had only in memory"
-        advice = f"Give {names} `init: true`. If that does not help, set its `stop_signal` or `stop_grace_period`."
+        text = (
+            f"{names} did not stop in time and was killed, "
+            "so the snapshot lacks any data that it had not yet written to disk"
+        )
+        advice = (
+            f"Set `init: true` for {names} in the Compose file. "
+            "If that does not help, set its `stop_signal` or `stop_grace_period`."
+        )
         yield Omission(key="killed", text=text, advice=advice)
 
 
@@ -405,7 +455,7 @@ def _outcome(
         lines.append(f"There are {len(further)} more reasons." if len(further) > 1 else "There is one more reason.")
         steps += ["See the other reasons."] if any(omission.advice for omission in further) else []
     if breakage:
-        lines.append(f"An earlier error lasts. {breakage.cause}.")
+        lines.append(f"An earlier error is still unresolved. {breakage.cause}.")
         steps.insert(0, breakage.remedy)
         exit_code = ExitCode.BROKEN
     lines += [

@@ -85,7 +85,7 @@ def about_newer_tags(listings: Mapping[str, NewerTags]) -> list[str]:
     """Return a sentence for each image name that has newer tags, or whose tags are not known."""
     sentences = []
     for image, found in listings.items():
-        facts = [f"{' and '.join(found.tags)} {'exist' if found.tags[1:] else 'exists'}"] if found.tags else []
+        facts = [f"{' and '.join(found.tags)} {'are' if found.tags[1:] else 'is'} available"] if found.tags else []
         facts += ["the registry's list of its tags could not be read completely"] if found.is_unread else []
         if facts:
             sentences.append(f"{found.service} is pinned to {parse(image).tag}; {'; '.join(facts)}.")

@@ -141,7 +141,7 @@ class UpgradePlan:
             self.omissions.append(_about_pulls({*unpulled, *(waiting_for_pull & self._own_changes.keys())}, unpulled))
             self.left_out |= waiting_for_pull
         if request.online and self.left_out and self.services:  # The parts of one commit belong together.
-            text = f"Not updated either: {listed(self.services)}, because they belong to the same release"
+            text = f"Not updated either: {listed(self.services)}, because `--online` updates all services or none"
             self.omissions.append(refusal(WAITING, text, ""))
             self.left_out, self.services = self.left_out | self.services, set()
         updated = (container for name in self.services for container in self._deployed.get(name, ()))
@@ -334,8 +334,8 @@ class UpgradePlan:
                 advice = shell.message(t"Start it with `docker compose start {name:operand}` if you want the update.")
                 if any(switch.new for switch in self._switches(name)):  # A start would write to the former source.
                     advice = shell.message(
-                        t"Its mounts differ. If its data is at the new place, run "
-                        t"`docker compose up -d {name:operand}`."
+                        t"The mounts of {name} have changed in the Compose file. "
+                        t"If its data is already in the new location, run `docker compose up -d {name:operand}`."
                     )
                 yield self._by_choice(f"{STOPPED}{name}", text, advice)
 
@@ -348,8 +348,14 @@ class UpgradePlan:
                 yield refusal(f"outdated {service}", text, advice)
         for source, service, container in self._facts.replaced:
             if service in self.selected and service not in self.changes:
-                text = f"Not updated: {service}, because {source} was replaced, and {container} has the former one"
-                advice = shell.message(t"Check it, and run `docker restart {container}`. No rollback takes that back.")
+                text = (
+                    f"Not updated: {service}, because {source} was replaced on the host, "
+                    f"and {container} still has the old one mounted"
+                )
+                advice = shell.message(
+                    t"Check the new content, and then run `docker restart {container}`. "
+                    t"A rollback cannot undo that restart."
+                )
                 yield refusal(f"replaced {container} {source}", text, advice)
 
     def _about_outdated_networks(self) -> Iterator[Omission]:
@@ -372,7 +378,10 @@ class UpgradePlan:
             commands = shell.message(
                 t"`docker compose stop`, `docker network rm {name}` and `docker compose up -d --force-recreate`"
             )
-            advice = f"Run {commands}, with the project's options for Compose. No rollback takes that back."
+            advice = (
+                f"Run {commands}, with the Compose options that you normally use for this project. "
+                "A rollback cannot undo those commands."
+            )
             yield refusal(f"outdated network {name}", text, advice)
 
     def _by_choice(self, key: str, text: str, advice: str) -> Omission:
@@ -405,14 +414,20 @@ class UpgradePlan:
                 advice = "Deploy another version, or repeat the command with `--retry`."
             elif not (advice or self._request.is_from_recipes) and any(map(self._is_edited_since_rollback, held)):
                 advice = (
-                    "To deploy the new settings with the images that run, repeat the command with `--pull missing`. "
-                    "If they repair the new version, use `--retry`."
+                    "To deploy your changed settings with the images that are running now, "
+                    "repeat the command with `--pull missing`. "
+                    "If those settings fix the new version, use `--retry` instead."
                 )
             text = f"{subject} the new version of {listed(held)} was rolled back before"
             yield self._by_choice(HELD, text, advice)
             if waiting := {name: self._own_changes[name] for name in part if name in self._own_changes.keys() - held}:
-                text = f"{described(waiting)} waits for {listed(held)}"
-                yield self._by_choice(WAITING, text, f"Pin {listed(held)} to the version that runs.")
+                text = (
+                    f"The update of {described(waiting)} is blocked, "
+                    f"because it can only be deployed together with {listed(held)}"
+                )
+                yield self._by_choice(
+                    WAITING, text, f"To unblock it, pin {listed(held)} to the image version that is running now."
+                )
             if self._state.is_of_compose and (exposed := list(filter(self._is_exposed, held))):
                 yield about_exposed(exposed)
         else:
@@ -423,7 +438,7 @@ class UpgradePlan:
                 if is_awaited and any(
                     self._baseline(deployed) in _UNWELL for deployed in self._deployed.get(other, ())
                 ):
-                    text = f"{subject} {name} waits for {other}, which is unhealthy and has no update"
+                    text = f"{subject} {name} depends on {other}, which is unhealthy and has no update"
                     yield refusal(f"unhealthy {other}", text, f"Repair {other}. `docker why` shows what is wrong.")
 
     def _is_exposed(self, name: str) -> bool:
@@ -443,9 +458,12 @@ class UpgradePlan:
         images = {image for name in part if name in self._own_changes for image in self._wanted[name].images}
         for image in sorted(filter(self.images.set_aside, images)):
             image_id = short(self.images.set_aside(image).removeprefix("sha256:"))
-            text = f"{subject} an earlier run has set the new image of {image} aside"
+            text = (
+                f"{subject} an earlier `docker upgrade` has left a new image for {image} on this host, "
+                "untagged and not deployed"
+            )
             advice = shell.message(
-                t"Deploy it with `{self.command} --retry`, or remove it with `docker rmi {image_id}`."
+                t"Deploy that image with `{self.command} --retry`, or remove it with `docker rmi {image_id}`."
             )
             yield refusal(f"aside {image}", text, advice)
 
@@ -457,13 +475,15 @@ class UpgradePlan:
         check = "Check the Compose file, and variables such as HOME."
         retry = t"{self.command} --retry {name:operand}"
         if request.is_from_recipes:
-            check = "Read the notes of its new release."
+            check = "Read the release notes of the new image."
             retry = t"docker upgrade --container {self._deployed[name][0].name} --retry"
         for entry in self._facts.inventory:
             is_mounted = any(mount.service == name and mount.is_writable for mount in entry.mounts)
             if entry.category is Category.PARTIAL_FILE and entry.obstacle is not None and is_mounted:
                 text = f"{subject} a new container would lack a part of the data in {entry.name}"
-                advice = shell.message(t"{entry.obstacle.problem}. To do without that part, run `{retry}`.")
+                advice = shell.message(
+                    t"{entry.obstacle.problem}. To upgrade anyway and lose that part, run `{retry}`."
+                )
                 yield refusal(f"partial {entry.source}", text, advice)
         for switch in self._switches(name):
             if danger := danger_of(switch, self._facts.empty):
@@ -475,7 +495,10 @@ class UpgradePlan:
         owner_ids = {container.container_id for container in self._deployed.get(name, ())}
         for other in sorted(self._stopped):
             if name in self._wanted[other].shares_with:
-                text = f"{subject} {other} is stopped, and could not start with a new container of {name}"
+                text = (
+                    f"{subject} {other} is stopped, "
+                    f"and could not be started again once the container of {name} is replaced"
+                )
                 advice = shell.message(t"Start it with `docker start {self._deployed[other][0].name}`, or remove it.")
                 yield self._by_choice(f"{STOPPED}{other}", text, advice)
         for other in self._request.inactive:
@@ -498,7 +521,7 @@ class UpgradePlan:
                 use = "uses the network of" if used[0] in owners else "has a link to"
                 text = f"{subject} {guest.name} {use} {name}, and is not in this project"
                 again = "with `docker compose up -d --force-recreate` in its project" if project else "by hand"
-                advice = shell.message(t"Run `{self.command} --retry`, and then create {guest.name} anew, {again}.")
+                advice = shell.message(t"Run `{self.command} --retry`, and then recreate {guest.name} {again}.")
                 yield refusal(f"network guest {guest.name}", text, advice)
 
     def _pull_error(self, name: str) -> str:
@@ -519,9 +542,15 @@ class UpgradePlan:
             is_young = request.min_age > 0 and answer.at < answer.since + request.min_age
             if is_young and not (parse(image).digest or self.images.runs(name, image)):
                 sighting = self._state.noted.tags.get(image)
-                text = f"{subject} the image {image} is too young until {utc_minute(answer.since + request.min_age)}"
+                text = (
+                    f"{subject} the image {image} will not be old enough for `--min-age` until "
+                    f"{utc_minute(answer.since + request.min_age)}"
+                )
                 if sighting and answer.at >= sighting.waiting_since + OVERDUE_AGES * request.min_age:
-                    advice = "That tag moves too often for `--min-age`. Choose another tag or a lower age."
+                    advice = (
+                        "That tag gets new images so often that none of them becomes old enough. "
+                        "Choose another tag or a lower `--min-age`."
+                    )
                     yield Omission(key=f"overdue {image}", text=text, advice=advice)
                 else:
                     yield Omission(key=f"young {image}", text=text, is_warning=False)
@@ -571,11 +600,16 @@ class UpgradePlan:
         for name, service in self._wanted.items():
             # Its owner has said that the data must not go back, so a warning about an unknown label is not enough.
             if (value := service.labels.get("ishmael.on-failed-update")) in ("rollback", "none"):
-                text = f"{name} has `ishmael.on-failed-update: {value}`, but a failed upgrade restores the data too"
-                advice = "Remove that label. If the data must not go back, also use `docker upgrade --no-rollback`."
+                text = (
+                    f"{name} has the label `ishmael.on-failed-update: {value}`, which has no effect any more: "
+                    "if an upgrade fails, the data is rolled back too"
+                )
+                advice = (
+                    "Remove that label. If the data must never be rolled back, also use `docker upgrade --no-rollback`."
+                )
                 yield refusal(f"label {name}", text, advice)
             if name in self.services and not self._request.dry_run and (missing := self.missing_images(name)):
-                text = f"{name} needs the image {missing[0]}, which is not here and was not pulled"
+                text = f"{name} needs the image {missing[0]}, which is not on this host and was not pulled"
                 yield refusal(f"image {name}", text, "Pull or build that image.")
         paused_by_snapshots = {container_id for snapshot in self._views.snapshots for container_id in snapshot.paused}
         restarted = self.restarted()
@@ -590,9 +624,12 @@ class UpgradePlan:
                 )
             is_staying = name not in self.services and container not in self.orphans
             if self.recreates_all and is_staying and (network := self._changed_network(container)):
-                text = f"the network {network} would be created anew, but {name} uses it and is not updated"
+                text = f"the network {network} would have to be recreated, but {name} uses it and is not updated"
                 yield refusal(
-                    f"network {network}", text, "Take that change back until all its services can be updated."
+                    f"network {network}",
+                    text,
+                    "Undo the change to that network in the Compose file, "
+                    "until all services that use it can be updated.",
                 )
         yield from self._about_other_writers()
 
@@ -612,8 +649,8 @@ class UpgradePlan:
                 is_one_off(labels) and owning_project(labels) == self._state.project and not is_stopped(container)
             )
             if is_running and any(writes_to(container, data, self._views) for data in self._covered):
-                text = f"the command in {container.name} is running, and can write the project's data"
-                yield refusal("one-off", text, "Wait for its end.")
+                text = f"the one-off container {container.name} is still running, and can write to the project's data"
+                yield refusal("one-off", text, "Wait until that container has exited, and try again.")
 
     def notes(self) -> Iterator[str]:
         """Yield remarks about what the upgrade ignores, such as services that are not in the Compose file."""
@@ -621,9 +658,15 @@ class UpgradePlan:
         if self._request.is_from_recipes:
             return
         if unknown := [name for name in self.selected if self._wanted[name].replicas and not self._wanted[name].hash]:
-            yield f"Only the images of {listed(unknown)} were compared, because Compose computes the settings at `up`."
+            yield (
+                f"Only the images of {listed(unknown)} were compared, and not the settings, "
+                "because Compose works those out only during `docker compose up`."
+            )
         if others := self._deployed.keys() - self._wanted.keys() - self.changes.keys():
-            yield f"Not in the Compose file or its active profiles, and so left as they are: {listed(others)}."
+            yield (
+                "These services are left unchanged, "
+                f"because they are not in the Compose file or its active profiles: {listed(others)}."
+            )
 
 
 def _from_to(old: str, new: str) -> str:

@@ -204,7 +204,7 @@ def warnings(rollback: Rollback, removals: Removals, views: Views) -> Iterator[s
                 yield f"The volume {volume.name} was removed and created again after that upgrade."
         old, new = (_sources(state) for state in (state_of(member, views), present.get(member.role)))
         for path in sorted(path for path in old.keys() & new.keys() if old[path] != new[path]):
-            yield f"{path} of {member.name} goes back to {old[path]}. The newer data stays in {new[path]}."
+            yield f"{path} of {member.name} is mounted from {old[path]} again. The newer data stays in {new[path]}."
 
 
 def _sources(state: ContainerState | None) -> dict[str, str]:

@@ -160,7 +160,7 @@ def _record_for(member: Member, key: ObjectKey, records: Mapping[ObjectKey, Kept
         what = f"container {member.name}" if kind is ObjectKind.CONTAINER else f"{kind.value} {name} of {member.name}"
         reason = f": {record.lost}" if record else ""
         remedy = "choose another upgrade with --to" if kind is ObjectKind.CONTAINER else "create it, and try again"
-        raise Rejected(Reason.CONFLICT, f"{what} was removed and is not kept{reason}; {remedy}")
+        raise Rejected(Reason.CONFLICT, f"{what} was removed and can no longer be restored{reason}; {remedy}")
     removed = record.removed
     if removed.container is not None:
         created = replace(removed.container, name=member.name, networks=member.networks)

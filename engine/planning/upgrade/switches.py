@@ -70,8 +70,8 @@ def danger_of(switch: Switch, empty: Collection[str]) -> str:
     if not is_written:
         return ""
     if new is not None:
-        return f"{path} of {service} would get {new.name} instead of {old.name}"
+        return f"{path} of {service} would be mounted from {new.name} instead of {old.name}"
     if outer is not None:
-        return f"{path} of {service} would get a part of {outer.name} instead of {old.name}"
+        return f"{path} of {service} would come from inside {outer.name} instead of {old.name}"
     state = "without" if old.kind is Kind.FILE else "with an empty"
     return f"{service} would start {state} {path}, because {old.name} is no longer mounted there"

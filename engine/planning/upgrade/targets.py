@@ -46,7 +46,7 @@ def drops(state: UpgradeState, views: Views, config: DaemonConfig, now_ns: int) 
     if (expires_at := expiry_of(state, views, config)) is not None and expires_at <= now_ns:
         return [ForgetProject(project=state.project)]
     others = [upgrade for upgrade in state.kept if upgrade not in protected(state)]
-    reason = f"only {config.upgrades_kept} are kept besides the last one"
+    reason = f"only {config.upgrades_kept} upgrades are kept besides the last one"
     surplus = others[: max(0, len(others) - config.upgrades_kept)]
     return [DropUpgrade(project=state.project, number=upgrade.number, reason=reason) for upgrade in surplus]
 
@@ -167,4 +167,7 @@ def forgetting_warnings(records: Iterable[KeptState], views: Views) -> Iterator[
     for state in views.upgrades:
         is_ending = not has_containers(state, views) and views.kept.of_scope(state.scope).keys() <= forgotten
         if is_ending and (snapshots := ", ".join(filter(views.snapshots.ready, snapshots_of(state)))):
-            yield f"the upgrades of {state.project} end with its last containers, and no longer keep {snapshots}"
+            yield (
+                f"without its last containers, {state.project} can no longer be rolled back, "
+                f"so these snapshots of its upgrades are no longer kept: {snapshots}"
+            )

@@ -65,7 +65,7 @@ def test_linked_folders_and_single_files_go_back(server: Server, tmp_path: Path)
     server.deploy("shop", {"app": app(*mounts), "paused": app(f"{tmp_path}/DATA:/data")})
     inode = (tmp_path / "shop/orders.db").stat().st_ino
     files = ("/b/photo", "/db/rows", "/orders.db")
-    assert "Left out" not in release_that_damages(server, *files)
+    assert "left out of the snapshot" not in release_that_damages(server, *files)
     assert (read(server, *files), (tmp_path / "shop/orders.db").stat().st_ino) == (["photo", "row", "order"], inode)
 
 
@@ -107,7 +107,7 @@ def test_a_disk_that_has_gone_is_refused_and_a_restart_accepts_that(server: Serv
     edit(server, environment={"VERSION": "2"})
     for command in ("upgrade", "backup"):
         refusal = server.run(f"cd shop; docker {command}", 1)
-        assert "disk of shop-app-1 is not the one on which it has started" in refusal
+        assert "disk of shop-app-1 is no longer the one that the container was started with" in refusal
     assert read(server, f"{mount.removesuffix(':ro')}/rows") == ["row"]
     server.run(f"cd shop; {re.findall('run `(docker restart .*?)`', refusal)[0]}; docker upgrade")
 
@@ -153,8 +153,11 @@ def test_a_rollback_names_what_stays_and_whose_writes_go_back(server: Server, tm
     mounts = ("../pool/db:/db", "./media:/media", "/var/log:/logs", "/etc/localtime:/zone", "/dev/null:/nothing")
     server.deploy("shop", {"app": app(*mounts, labels=LEAVE_OUT)})
     output = release_that_damages(server, "/db/rows")
-    assert f"Left out, and not restored: {', '.join(sorted(['/var/log', f'{tmp_path}/shop/media']))}.\n" in output
-    assert "other projects wrote there went back too: files-app-1.\n" in output
+    assert (
+        "This data was left out of the snapshot, so it was not restored: "
+        f"{', '.join(sorted(['/var/log', f'{tmp_path}/shop/media']))}.\n" in output
+    )
+    assert "so their changes were also rolled back: files-app-1.\n" in output
 
 
 def test_a_rollback_names_another_project_that_reads_a_restored_path(server: Server) -> None:
@@ -163,7 +166,9 @@ def test_a_rollback_names_another_project_that_reads_a_restored_path(server: Ser
     server.deploy("shop", {"app": app("../public:/public")})
     edit(server, command=["sh", "-c", "rm -r /public/live; exit 1"])
     output = server.run("cd shop; docker upgrade", 3)
-    assert "may still see the newer files: proxy-app-1" in output and "with `docker restart`" in output
+    assert (
+        "may still see the files from before the rollback: proxy-app-1" in output and "with `docker restart`" in output
+    )
     assert server.run("docker restart proxy-app-1 > /dev/null; docker exec proxy-app-1 cat /live/key") == "good\n"
 
 
@@ -177,7 +182,10 @@ def test_undecided_data_is_a_warning_until_it_is_copied_or_excluded(server: Serv
     edit(server, labels=LEAVE_OUT)
     output = server.run("cd shop; docker backup reset shop; docker backup --exclude /var/log --exclude cache")
     assert "is complete" in output and server.conditions() == {}
-    assert f"covers: {tmp_path}/shop/cache/db.\nCopied while in use: {tmp_path}/films, {tmp_path}/shop.\n" in output
+    assert (
+        f"covers: {tmp_path}/shop/cache/db.\nThese paths are copied while they are in use, without a snapshot: "
+        f"{tmp_path}/films, {tmp_path}/shop.\n" in output
+    )
 
 
 def test_a_backup_refuses_a_bind_that_a_container_has_redirected(server: Server, tmp_path: Path) -> None:

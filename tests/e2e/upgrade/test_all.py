@@ -29,7 +29,7 @@ def with_data(host: SharedHost, **settings: object) -> dict:
 
 
 def uncovered(output: str) -> dict[str, str]:
-    rows = (line.partition("   ") for line in output.partition("NOT COVERED")[2].splitlines()[1:])
+    rows = (line.partition("   ") for line in output.partition("NOT UPDATED")[2].splitlines()[1:])
     return {name: rest.strip() for name, _, rest in rows}
 
 
@@ -42,9 +42,9 @@ def test_a_project_is_updated_with_its_creators_logins_and_without_its_files(tmp
         host.run("album", "compose", "up", "-d", uid=ALICE, KEY="s3cret-key")
         shutil.rmtree(host.root / "album")
         host.publish("2")
-        assert "A run would update app" in host.night("--dry-run")
-        assert "is too young" in host.night("--min-age", "3d")
-        assert uncovered(host.night("--except", "album")) == {"album": "`--except` names it."}
+        assert "An upgrade would update app" in host.night("--dry-run")
+        assert "will not be old enough" in host.night("--min-age", "3d")
+        assert uncovered(host.night("--except", "album")) == {"album": "it is excluded with `--except`."}
         assert host.version("album") == "1"
 
         for version in ("2", "3"):
@@ -100,7 +100,7 @@ def test_updates_go_on_after_an_edit_a_prune_a_rollback_and_a_restart(host: Shar
 
     host.engine.cli("rm", "wiki-migrate-1")
     host.publish("4")
-    assert "its job migrate is gone" in uncovered(host.night())["wiki"]
+    assert "its one-time service migrate was removed" in uncovered(host.night())["wiki"]
     assert (host.version("wiki"), host.warning()) == ("3", "`docker upgrade --all` skips wiki")
 
 
@@ -131,7 +131,7 @@ def test_a_rollback_keeps_what_an_unchanged_service_had_only_in_memory(host: Sha
     host.run("shop", "upgrade")
     host.engine.cli("kill", "--signal=USR1", "shop-cache-1")
     host.publish("2", "exit 1")
-    assert "went back too: cache" in host.night(code=3)
+    assert "although they had no update: cache" in host.night(code=3)
     assert host.engine.out("exec", "shop-cache-1", "cat", "/data/keys") == "50"
 
 
@@ -172,14 +172,14 @@ def test_one_table_says_what_is_not_covered_and_a_night_sends_only_its_changes(h
     host.publish("2")
     reasons = {
         "dev": "it has no restart policy",
-        "empty": "it has no data that a snapshot would cover",
+        "empty": "it has no volume or folder with data that a snapshot could save",
         "halted": "it is stopped",
         "hooked": "it has a hook",
         "large": "the files that were copied into it are too large",
-        "loner": "it is in no Compose project",
+        "loner": "it is not part of a Compose project",
         "mixed/off": "it has the label `com.centurylinklabs.watchtower.enable=false`",
-        "mixed/own": "its image was not pulled as own",
-        "pod": "it is a task of an orchestrator",
+        "mixed/own": "its image was not pulled from a registry under the name own",
+        "pod": "it is managed by an orchestrator, such as Swarm",
         "shop": "its last upgrade used `--online`",
     }
     table = uncovered(host.night("--dry-run"))
@@ -189,16 +189,18 @@ def test_one_table_says_what_is_not_covered_and_a_night_sends_only_its_changes(h
     assert host.version("mixed") == "2"
     assert set(host.starts()) - ids == {host.inspect("mixed")["Id"]}
     texts = host.texts()
-    assert all(f"{name} is not covered, because {reason}" in texts[-1] for name, reason in reasons.items())
+    assert all(
+        f"{name} is not updated automatically, because {reason}" in texts[-1] for name, reason in reasons.items()
+    )
     host.night()
     assert host.texts() == texts
 
-    host.run("", *table["empty"].rpartition("Run `docker ")[2].partition("`")[0].split())
+    host.run("", *table["empty"].rpartition("run `docker ")[2].partition("`")[0].split())
     host.run("dev", "upgrade")
     host.publish("3")
     assert uncovered(host.night()).keys() == reasons.keys() - {"dev", "empty"}
     assert (host.version("empty"), host.version("dev")) == ("3", "3")
-    assert "cannot take --build" in host.night("--build", code=1)
+    assert "cannot be combined with --build" in host.night("--build", code=1)
 
 
 def test_a_container_from_docker_run_is_a_project_of_one(host: SharedHost) -> None:
@@ -329,7 +331,7 @@ def test_later_versions_of_a_pinned_tag_are_told_once_and_never_deployed(host: S
     host.deploy("wiki")
     for _ in range(2):
         assert "wiki is up to date, with pinned images for app." in host.night()
-    news = "In wiki, app is pinned to 1.2.3; 1.4.0 and 2.0.1 exist."
+    news = "In wiki, app is pinned to 1.2.3; 1.4.0 and 2.0.1 are available."
     assert host.texts() == [f"`docker upgrade --all` has news.\n{news}"]
     assert (host.version("wiki"), host.warning()) == ("1.2.3", "")
     assert (tmp_path / "access.log").read_text().count("/tags/list") == 1

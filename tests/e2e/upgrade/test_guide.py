@@ -39,8 +39,8 @@ def test_a_good_release_is_kept_and_a_bad_one_is_rolled_back(tmp_path: Path) -> 
             assert "no object named" in engine.replay("show", "wiki").stderr
             assert "wiki is up to date" in run_timer()
             publish(registry, "1.1", GOOD)
-            assert "A run would update wiki" in run_timer("--dry-run")
-            assert "is too young" in run_timer("--min-age 3d")
+            assert "An upgrade would update wiki" in run_timer("--dry-run")
+            assert "will not be old enough" in run_timer("--min-age 3d")
             guide.run(engine, "A good release")
             publish(registry, "1.2", BAD)
             guide.run(engine, "A bad release")

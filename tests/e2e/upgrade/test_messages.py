@@ -76,7 +76,10 @@ def test_each_night_with_news_gives_one_text(phone: Phone) -> None:
         "The upgrade of shop has failed, and the old version works again.",
         "app has exited with code 1.",
     ]
-    assert text[2].startswith("The data went back. What was written between ") and "To see those writes" in text[-2]
+    assert (
+        text[2].startswith("The data was rolled back too. What was written between ")
+        and "To see the data as it was" in text[-2]
+    )
     why = site.engine.out("why", "shop")
     assert all(line in why for line in text[:-1]) and "<!channel> no table" in why
     site.engine.wait_for(lambda: "| &lt;!channel&gt; no table" in str(phone.stub.asked(TOKEN)))

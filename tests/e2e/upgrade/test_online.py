@@ -35,7 +35,7 @@ def test_a_folder_whose_files_have_lost_their_name_does_not_deploy_another_proje
     start(host, "staging/shop", environment=["STAGE=staging"])
     host.write("staging/shop/.env", "TAG=2")
     starts = host.starts()
-    assert "This folder has the project staging" in host.run("staging/shop", *DEPLOY, code=1)
+    assert "This folder was deployed as the project staging" in host.run("staging/shop", *DEPLOY, code=1)
     host.run("staging/shop", *DEPLOY, "-p", "staging")
     assert host.starts() == starts
 
@@ -157,7 +157,7 @@ def test_an_image_that_another_project_has_built_meanwhile_is_not_deployed(host:
         job = pool.submit(host.run, "shop", *DEPLOY, code=1)
         with gate.accept()[0]:
             host.run("staging", "compose", "build")
-    assert "has moved docker.io/library/site:latest meanwhile" in job.result() and host.starts() == starts
+    assert "has moved the tag docker.io/library/site:latest" in job.result() and host.starts() == starts
 
 
 def test_an_image_that_another_project_tags_right_after_the_build_is_not_deployed(tmp_path: Path) -> None:
@@ -172,7 +172,7 @@ def test_an_image_that_another_project_tags_right_after_the_build_is_not_deploye
         plugin.write_text(f'#!/bin/sh\n{compose} "$@" || exit\n{retag}\n')
         plugin.chmod(0o755)
         starts = host.starts()
-        assert "has moved docker.io/library/site:latest meanwhile" in host.run("shop", *DEPLOY, code=1)
+        assert "has moved the tag docker.io/library/site:latest" in host.run("shop", *DEPLOY, code=1)
         assert host.starts() == starts
 
 

@@ -79,7 +79,7 @@ def releases(deploy: Deploy) -> Iterator[Releases]:
 def test_a_dry_run_only_asks_the_registry(releases: Releases) -> None:
     site, engine = releases.site, releases.engine
     releases.requests()
-    assert "A run would update nothing in shop." in site.upgrade(0, "--dry-run")
+    assert "An upgrade would update nothing in shop." in site.upgrade(0, "--dry-run")
     assert releases.requests() == {"HEAD manifests"}
 
     releases.publish("app", "bad")
@@ -91,7 +91,7 @@ def test_a_dry_run_only_asks_the_registry(releases: Releases) -> None:
     listings = (("images", "-a", "--digests", "--format={{.ID}} {{.Tag}} {{.Digest}}"), ("ps", "-aq"))
     before = [engine.out(*words) for words in listings]
     report = site.upgrade(1, "--dry-run")
-    assert "A run would update vault (new image) in shop." in report
+    assert "An upgrade would update vault (new image) in shop." in report
     assert "Not updated: app, because the new version of app was rolled back before." in report
     assert [engine.out(*words) for words in listings] == before
 
@@ -142,7 +142,10 @@ def test_a_young_image_waits_even_if_somebody_else_has_pulled_it(releases: Relea
     site.upgrade(0, "--dry-run")
     releases.skip_days(2)
     releases.publish("vault", "2")
-    assert re.search(r"Not updated: app, because the image \S+ is too young until 2.* UTC", site.upgrade(0, *MIN_AGE))
+    assert re.search(
+        r"Not updated: app, because the image \S+ will not be old enough for `--min-age` until 2.* UTC",
+        site.upgrade(0, *MIN_AGE),
+    )
     assert releases.local("app") == releases.local("vault") == {"1"}
 
     releases.skip_days(1)
@@ -155,7 +158,7 @@ def test_a_young_image_waits_even_if_somebody_else_has_pulled_it(releases: Relea
     releases.skip_days(8)
     releases.publish("vault", "3")
     site.upgrade(0, *MIN_AGE)
-    assert "moves too often" in site.output and "too young" in site.condition("upgrade")
+    assert "new images so often" in site.output and "not be old enough" in site.condition("upgrade")
     site.upgrade(0)
     assert releases.running() == ["2", "3"]
 
@@ -165,7 +168,7 @@ def test_the_image_of_a_hook_is_judged_and_a_digest_is_never_young(releases: Rel
     site.app["pre_start"] = [{"image": releases.tag("hook"), "command": shell("true")}]
     assert f"the image {releases.tag('hook')} is not in its registry" in site.upgrade(1, *MIN_AGE)
     digest = releases.publish("hook", "1")
-    assert "is too young" in site.upgrade(0, *MIN_AGE)
+    assert "will not be old enough" in site.upgrade(0, *MIN_AGE)
     site.app["pre_start"][0]["image"] += f"@{digest}"
     assert "shop was updated: app" in site.upgrade(0, *MIN_AGE)
     assert releases.local("hook") == {"1"}

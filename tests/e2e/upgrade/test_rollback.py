@@ -189,7 +189,7 @@ def test_the_advice_after_a_rollback_can_be_pasted_whatever_the_folder_is_called
     (folder / "rows").write_text("later\n")
     output = site.engine.out("rollback", "--with-data", "shop")
     assert (folder / "rows").read_text() == "order\n"
-    command = output.rpartition("To see those writes, run `")[2].partition("`")[0]
+    command = output.rpartition("just before the rollback, run `")[2].partition("`")[0]
     assert f"from='{folder}'@" in command, output
     search_path = f"{os.path.dirname(tool('docker'))}:{os.environ['PATH']}"
     subprocess.run(["sh", "-c", command], env=site.engine.environment | {"PATH": search_path}, check=True)

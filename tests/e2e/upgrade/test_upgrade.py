@@ -56,7 +56,7 @@ def test_a_good_version_is_kept_and_a_bad_one_goes_back_with_its_data(deploy: De
     site.app |= {"command": shell(f"{MIGRATE}; exit 1"), "restart": "no"}
     report = site.upgrade(3)
     assert f"The snapshot covers: {site.folder}/db, shop_media." in report
-    assert "the old version works again.\napp has exited with code 1.\nThe data went back." in report
+    assert "the old version works again.\napp has exited with code 1.\nThe data was rolled back too." in report
     site.check_first_version()
     assert "app has exited with code 1" in site.condition("upgrade") and site.health() == 200
     (saved,) = (
@@ -86,7 +86,7 @@ def test_an_online_upgrade_restarts_only_what_changes_and_leaves_the_data(deploy
     assert "`docker rollback --with-data --to 2 shop`" in site.upgrade(3, "--online")
     assert "`docker upgrade --online --retry`" in site.engine.out("why", "shop")
     assert (site.rows, started_at(site, "db")) == ({"order", "migrated"}, starts["db"])
-    command = site.engine.out("rollback", "--with-data", "shop").rpartition("To see those writes, run `docker ")[2]
+    command = site.engine.out("rollback", "--with-data", "shop").rpartition("just before the rollback, run `docker ")[2]
     assert site.rows == {"order"} and "VERSION=2" in site.inspect()["Config"]["Env"]
     site.engine.cli(*command.partition("`")[0].split())
     assert "migrated" in site.engine.out("run", "--rm", "-v", "copy:/data", "busybox", "cat", "/data/rows")
@@ -120,7 +120,7 @@ def test_a_migration_in_a_hook_is_rolled_back_whether_it_succeeds_or_fails(deplo
     site.check_first_version()
 
     site.app["pre_start"] = [{"command": shell(f"{MIGRATE}; exit 3")}]
-    assert "The data went back" in site.upgrade(3)
+    assert "The data was rolled back too" in site.upgrade(3)
     site.check_first_version()
     assert len(site.engine.json("/containers/json?all=1")) == 2
 
@@ -144,14 +144,14 @@ def test_a_service_behind_a_shell_saves_its_data_and_one_that_is_killed_is_named
     site.app["environment"] = ["VERSION=2"]
     report = site.upgrade(0)
     assert site.rows == {"order", "flushed"}
-    assert "\ndeaf did not stop in time and was killed" in report and "To do: Give deaf `init: true`" in report
+    assert "\ndeaf did not stop in time and was killed" in report and "To do: Set `init: true` for deaf" in report
 
 
 def test_a_cron_that_is_killed_at_each_stop_is_cured_by_the_advice(deploy: Deploy) -> None:
     cron = service("touch /dev/ready; exec crond -f -c /tmp", stop_signal="SIGTERM", stop_grace_period="2s")
     site = deploy({"app": cron | {"volumes": ["./db:/data"]}})
     site.app["init"] = True
-    assert "Give app `init: true`" in site.upgrade(0)
+    assert "Set `init: true` for app" in site.upgrade(0)
     site.app["environment"] = ["VERSION=2"]
     assert "To do: nothing." in site.upgrade(0)
 
@@ -246,7 +246,7 @@ def test_an_application_may_crash_until_its_database_answers_even_if_the_clock_j
         site.clock_offset.value = 43_200 * SECOND_NS
         site.engine.wait_for(lambda: site.inspect()["RestartCount"] >= 4, COMMAND_S)
         site.open_gate()
-    assert "app crashed on the way, and then worked." in site.output
+    assert "app crashed during the upgrade, but then recovered." in site.output
 
 
 @pytest.mark.parametrize("victim", ["ctrl-c", "client", "compose", "engine"])
@@ -287,15 +287,15 @@ def test_docker_rollback_aborts_an_upgrade(deploy: Deploy) -> None:
     site.app["command"] = shell(f"{MIGRATE}; {GATE}; {SERVE}")
     with site.upgrading(3, "--no-rollback"):
         site.engine.wait_for(lambda: "migrated" in site.rows, COMMAND_S)
-        assert "The data went back" in site.engine.out("rollback", "shop")
+        assert "The data was rolled back too" in site.engine.out("rollback", "shop")
     site.check_first_version()
 
 
 def test_a_failure_that_is_left_in_place_is_an_error_until_its_advice_is_followed(deploy: Deploy) -> None:
     site = deploy(shop())
     site.app |= {"command": shell(f"{MIGRATE}; exit 1"), "restart": "no"}
-    assert "go back with `docker rollback --with-data shop`" in site.upgrade(4, "--no-rollback")
-    assert "An earlier error lasts" in site.upgrade(4)
+    assert "the old version with `docker rollback --with-data shop`" in site.upgrade(4, "--no-rollback")
+    assert "An earlier error is still unresolved" in site.upgrade(4)
     assert (site.health(), site.rows) == (503, {"order", "migrated"})
     site.engine.cli("rollback", "--with-data", "shop")
     site.check_first_version()
@@ -312,7 +312,7 @@ def test_an_up_that_starts_nothing_is_taken_back_without_the_data(deploy: Deploy
         site.app["environment"] = ["VERSION=2"]
         missing = {"type": "bind", "source": "./missing", "target": "/x", "bind": {"create_host_path": False}}
         site.services["proxy"] = service(depends_on=["app"], volumes=[missing])
-    assert "No data went back." in site.upgrade(3)
+    assert "No data was rolled back." in site.upgrade(3)
     site.check_first_version()
     site.engine.cli("exec", "shop-app-1", *shell(MIGRATE))
 
@@ -340,7 +340,10 @@ def test_a_large_folder_is_refused_with_two_labels_that_both_work(deploy: Deploy
     site.check_first_version()
     site.services["db"]["labels"] = {"ishmael.snapshot": "-/data"}
     report = site.upgrade(3, "--retry")
-    assert f"Not saved: {site.folder}/db (by its label)." in report and "To do: nothing" not in report
+    assert (
+        f"Not saved: {site.folder}/db (left out by the label ishmael.snapshot)." in report
+        and "To do: nothing" not in report
+    )
     assert site.rows == {"order", "migrated"}
 
 
@@ -363,7 +366,7 @@ def test_the_folder_with_the_compose_file_and_a_share_are_refused(
         site = deploy({"app": service(volumes=[f"{share}:/photos", ".:/project"])})
         site.app["environment"] = ["VERSION=2"]
         report = site.upgrade(1)
-        assert f"{share} is on" in report and "has the Compose file" in report
+        assert f"{share} is on" in report and "contains the Compose file" in report
         assert "`ishmael.snapshot: -/photos,-/project`" in report
         site.check_first_version()
         site.app["labels"] = {"ishmael.snapshot": "-/photos,-/project"}
@@ -465,7 +468,7 @@ def test_an_upgrade_waits_for_another_and_leaves_inactive_profiles_alone(deploy:
             site.write()
             response.close()
             other.close()
-    assert "left as they are: admin" in site.output and "up to date" in site.output
+    assert "its active profiles: admin" in site.output and "up to date" in site.output
 
 
 def test_a_version_includes_the_images_of_mounts_and_hooks(deploy: Deploy) -> None:
@@ -494,7 +497,7 @@ def test_a_missing_image_is_built_and_an_existing_one_only_with_build(deploy: De
     site.services["worker"] = service(image="shop-app", pull_policy="missing")
     assert "shop was updated: app (new image), worker (new)." in site.upgrade(0)
     dockerfile.write_text("FROM busybox\nENV VERSION=3\n")
-    assert "needs --build: app" in site.upgrade(0) and "up to date" in site.output
+    assert "not rebuilt without --build: app" in site.upgrade(0) and "up to date" in site.output
     site.upgrade(0, "--build")
     assert "VERSION=3" in site.inspect("worker")["Config"]["Env"]
 

@@ -124,7 +124,7 @@ def test_a_service_that_awaits_an_unhealthy_one_is_left_out(tell: Any) -> None:
 
     async def story(shop: Shop) -> None:
         names, output = await started_by(shop, changed(changed(file, "wiki"), "app", depends_on={"db": HEALTHY}), 1)
-        assert names == "wiki" and "app waits for db, which is unhealthy" in output
+        assert names == "wiki" and "app depends on db, which is unhealthy" in output
 
     tell(story, file)
 
@@ -141,7 +141,7 @@ def test_an_image_that_is_too_young_waits_without_a_warning(tell: Any) -> None:
     async def story(shop: Shop) -> None:
         await shop.world.ask("POST", f"/images/create?fromImage={image}", status=200)
         names, output = await run(shop)
-        assert (names, await shop.conditions()) == ("", []) and "is too young until" in output
+        assert (names, await shop.conditions()) == ("", []) and "will not be old enough for `--min-age` until" in output
         await shop.restart_engine(down_s=DAY_S)
         assert (await run(shop))[0] == "wiki"
 

@@ -114,7 +114,7 @@ def test_a_crash_starts_the_observation_again_and_is_in_the_message(tell: Any) -
             shop.crash("app")
             crashed_at = trio.current_time()
         assert trio.current_time() >= crashed_at + OBSERVATION_S
-        assert result.exit_code == 0 and "app crashed on the way" in result.message
+        assert result.exit_code == 0 and "app crashed during the upgrade" in result.message
 
     tell(story)
 

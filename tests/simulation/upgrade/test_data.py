@@ -48,7 +48,7 @@ def test_the_data_of_a_service_that_does_not_change_goes_back_too(tell: Any) -> 
         async with shop.upgrading(BAD, "checking") as result:
             shop.data["pages"] = DAMAGED
         assert (result.exit_code, shop.data["pages"], shop.state("wiki").alive) == (3, ORDERS, True)
-        assert "went back too: wiki" in result.message
+        assert "although they had no update: wiki" in result.message
         assert shop.world.lives.engine.store.log.state(UPGRADE, "shop").outcome.is_urgent
 
     tell(story)
@@ -114,7 +114,7 @@ def test_no_container_starts_on_data_that_the_upgrade_does_not_know(tell: Any) -
         file = changed(SHOP, "app", host={"Binds": [f"{VOLUME}:/data", "unknown:/unknown"]})
         result = await shop.upgrade(file)
         assert (result.exit_code, shop.running()) == (3, (1, ORDERS))
-        assert "would write to unknown, which the snapshot does not know" in result.message
+        assert "would write to unknown, which is not covered by the snapshot" in result.message
 
     tell(story)
 

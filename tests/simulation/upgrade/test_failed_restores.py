@@ -16,7 +16,7 @@ from tests.simulation.upgrade.compose import changed
 from tests.simulation.upgrade.shop import BAD, DAMAGED, DAY_S, FOLDER, ORDERS, VOLUME, Shop, shop_file
 
 REPAIRED = 7
-UNDONE = "It was undone."
+UNDONE = "The rollback's changes were undone."
 WITH_DATA = "with-data=1"
 
 
@@ -51,7 +51,7 @@ def test_a_failed_upgrade_whose_restore_fails_stays_in_place_as_an_error(tell: A
         shop.world.refuse("swap snapshot", SWAP_ATTEMPTS * 2)
         result = await shop.upgrade(BAD)
         assert (result.exit_code, shop.data[VOLUME], await shop.history()) == (4, DAMAGED, ["failed"])
-        assert "To do: First remove what has made the rollback fail." in result.message
+        assert "To do: First fix the problem that made the rollback fail." in result.message
         assert "upgrade error" in await shop.conditions()
         assert ((await shop.roll_back(WITH_DATA)).exit_code, shop.running()) == (0, (1, ORDERS))
 

@@ -82,7 +82,7 @@ def test_no_data_goes_back_if_nothing_new_has_started(tell: Any) -> None:
         before, shop.on_request = await shop.ps(), kill_compose
         result = await shop.upgrade(GOOD)
         assert (result.exit_code, await shop.ps(), shop.data["pages"]) == (3, before, ORDERS + 1)
-        assert "No data went back" in result.message
+        assert "No data was rolled back" in result.message
 
     tell(story)
 

@@ -26,7 +26,7 @@ def test_a_rollback_with_data_goes_to_the_failed_upgrade_and_not_to_an_earlier_o
         await shop.upgrade(GOOD)
         shop.data[VOLUME] = 300
         result = await shop.upgrade(changed(GOOD, "app", writes=0, behaviour=CRASH), Online=True)
-        assert "`docker rollback --with-data --to 2 shop`" in result.message and "takes back all" in result.message
+        assert "`docker rollback --with-data --to 2 shop`" in result.message and "undoes all changes" in result.message
         await shop.restart_engine(down_s=30 * DAY_S)
         await trio.sleep(10)
         assert (await shop.roll_back(query)).exit_code == 0

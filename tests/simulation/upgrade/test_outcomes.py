@@ -39,7 +39,10 @@ def test_a_bad_version_is_rolled_back_with_its_data_and_skipped_until_there_is_a
         result = await shop.upgrade(BAD)
         assert (result.exit_code, await shop.ps(), shop.running()) == (3, before, (1, ORDERS))
         assert "app has exited with code 1" in result.message and "What was written between" in result.message
-        assert "A plain `docker compose up` would deploy that version of app" in result.message
+        assert (
+            "The new version of app was rolled back, but a plain `docker compose up` would deploy it again"
+            in result.message
+        )
         assert (await shop.conditions(), await shop.snapshots()) == (WARNING, [ORDERS, DAMAGED])
 
         runs = shop.state("app").run
@@ -80,7 +83,7 @@ def test_a_changed_service_that_is_still_broken_is_kept_with_a_warning(tell: Any
     async def story(shop: Shop) -> None:
         result = await shop.upgrade(changed(file, "app"))
         assert (result.exit_code, await shop.history()) == (1, ["kept"])
-        assert "As before, app is unhealthy" in result.message and "To do: nothing" not in result.message
+        assert "As before the upgrade, app is unhealthy" in result.message and "To do: nothing" not in result.message
         assert "upgrade warning" in await shop.conditions()
 
     tell(story, file)
@@ -135,8 +138,11 @@ def test_a_message_names_the_service_that_failed_first_and_the_data_that_was_lef
         result = await shop.upgrade(changed(file, "vpn", behaviour=CRASH))
         lines = result.message.splitlines()
         assert (result.exit_code, lines[1]) == (3, "vpn has exited with code 1.")
-        assert "Left out, and not restored: /tv." in lines and "To do: nothing." not in lines
-        assert len(result.message) < 650
+        assert (
+            "This data was left out of the snapshot, so it was not restored: /tv." in lines
+            and "To do: nothing." not in lines
+        )
+        assert len(result.message) < 900
 
     tell(story, file)
 
@@ -215,7 +221,8 @@ def test_an_update_that_waits_behind_a_held_back_service_is_named(tell: Any) -> 
         file = changed(SHOP, "db", behaviour=CRASH)
         assert "`docker volume create -o from=" in (await shop.upgrade(file)).message
         message = (await shop.upgrade(changed(file, "app"))).message
-        assert "app (new settings) waits for db." in message and "Pin db to the version that runs." in message
+        assert "app (new settings) is blocked, because it can only be deployed together with db." in message
+        assert "pin db to the image version that is running now." in message
 
     tell(story)
 

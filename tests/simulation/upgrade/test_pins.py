@@ -14,7 +14,7 @@ from tests.simulation.upgrade.shop import Shop
 
 IMAGE = "app:1.2.3"
 INTERVAL_S = 600
-FOUND = "app is pinned to 1.2.3; 1.4.0 and 2.0.1 exist"
+FOUND = "app is pinned to 1.2.3; 1.4.0 and 2.0.1 are available"
 UNREAD = "the registry's list of its tags could not be read completely."
 
 
@@ -71,7 +71,7 @@ def test_a_long_list_is_read_over_several_runs(tell: Any, monkeypatch: pytest.Mo
 
     async def story(shop: Shop) -> None:
         assert await check(shop) == [f"app is pinned to 1.2.3; {UNREAD}"]
-        assert await check(shop) == [f"app is pinned to 1.2.3; 1.4.0 exists; {UNREAD}"]
+        assert await check(shop) == [f"app is pinned to 1.2.3; 1.4.0 is available; {UNREAD}"]
         assert await check(shop) == [f"{FOUND}."]
 
     monkeypatch.setattr(RegistryQueries, "tag_pages", pages)

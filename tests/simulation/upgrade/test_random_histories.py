@@ -175,7 +175,7 @@ def run(folder: Path, seed: int, plan: dict[int, str]) -> int:
         assert "upgrade error" not in await shop.conditions(), result.output
         assert await shop.tagged("app") == (new_image if is_new else old_image), result.output
         if is_online and not is_new and not is_rollback:
-            assert killer.has_aborted or "The data went back" not in result.message
+            assert killer.has_aborted or "The data was rolled back too" not in result.message
             if shop.data[source] != ORDERS or shop.data.get("uploads"):
                 assert (await shop.roll_back("with-data=1")).exit_code == 0
         assert await version(shop) == (wholly(new, MIGRATED) if is_new else wholly(old, ORDERS)), result.output

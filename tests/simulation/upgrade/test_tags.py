@@ -8,7 +8,7 @@ from tests.simulation.upgrade.compose import Service, changed
 from tests.simulation.upgrade.shop import Shop
 
 FILE = {"app": Service(image="app")}
-EXPOSED = "A plain `docker compose up` would deploy that version of app"
+EXPOSED = "The new version of app was rolled back, but a plain `docker compose up` would deploy it again"
 
 
 async def install(shop: Shop) -> tuple[str, str]:
@@ -76,7 +76,10 @@ def test_a_built_image_that_is_not_deployed_is_set_aside(tell: Any, remedy: str)
         built = await report_build(shop)
         assert (await shop.upgrade(FILE, Built=built, FailedPulls={"app": "denied"})).exit_code == 1
         result = await shop.upgrade(FILE)
-        assert (result.exit_code, await shop.tagged("app")) == (1, old) and "aside" in result.message
+        assert (result.exit_code, await shop.tagged("app")) == (
+            1,
+            old,
+        ) and "untagged and not deployed" in result.message
         if remedy == "rmi":
             await shop.world.ask("DELETE", f"/images/{new}", status=200)
         elif remedy != "retry":

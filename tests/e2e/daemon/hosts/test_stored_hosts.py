@@ -67,7 +67,9 @@ def test_stored_upgrades_hold_a_version_back_and_can_be_rolled_back(host: Host) 
 
 
 def test_a_stored_project_gets_what_the_timer_needs_from_the_advice(host: Host) -> None:
-    row = host.run("docker upgrade --all --dry-run").partition("Docker or an earlier version has created it")[2]
+    row = host.run("docker upgrade --all --dry-run").partition("created by Docker or by an earlier version of Ishmael")[
+        2
+    ]
     host.run(row.split("`")[1])
     check_wiki(host, "wiki:2", ALL_ROWS)
     assert "an earlier version" not in host.run("docker upgrade --all --dry-run")
@@ -81,7 +83,7 @@ def test_a_stored_project_comes_back_from_a_new_backup_with_its_settings(host: H
     after = wiki_of(host)
     assert after["Config"] == before["Config"] | {"Hostname": after["Id"][:12]}
     assert after["HostConfig"] == before["HostConfig"]
-    assert "an earlier version has created it" in host.run("docker upgrade --all --dry-run")
+    assert "by an earlier version of Ishmael" in host.run("docker upgrade --all --dry-run")
 
 
 def test_a_stored_removal_can_be_undone_and_a_stored_swarm_runs_a_task(host: Host) -> None:

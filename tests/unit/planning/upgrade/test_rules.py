@@ -76,7 +76,7 @@ def test_a_job_extends_the_deadline_by_at_most_90_minutes() -> None:
 def test_a_missing_replica_fails_the_check() -> None:
     check = Check(Expectation([], {"app": 2}), Limits(observation_s=60, timeout_s=300), 0)
     verdict = check.judge([Observation(container(labels=service("app")))], 0)
-    assert verdict and verdict.failure and verdict.failure.cause == "app has 1 of its 2 containers"
+    assert verdict and verdict.failure and verdict.failure.cause == "app has only 1 of its 2 containers"
 
 
 @pytest.mark.parametrize(("hash_before", "is_kept"), [("1", False), ("0", True)])

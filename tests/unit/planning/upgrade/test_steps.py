@@ -100,10 +100,10 @@ APP, DATA, SHOP, NET = (
         ([APP, volume(), image(), network(), NET], ["app"]),
         ([APP, DATA, SHOP, replace(NET, lost="full")], ["app", "data", "shop"]),
         ([container(container_id="new")], (Reason.CONFLICT, "another container has the name app")),
-        ([], (Reason.CONFLICT, "container app was removed and is not kept; choose another")),
+        ([], (Reason.CONFLICT, "container app was removed and can no longer be restored; choose another")),
         (
             [APP, replace(DATA, lost="full")],
-            (Reason.CONFLICT, "volume data of app was removed and is not kept: full; create"),
+            (Reason.CONFLICT, "volume data of app was removed and can no longer be restored: full; create"),
         ),
         ([APP, DATA], (Reason.CONFLICT, "image id-shop of app")),
     ],
@@ -181,7 +181,7 @@ def test_actions_name_each_container_and_network_once(views: Views) -> None:
             member(container_id="id-old"),
             (),
             [kept(container("old", mounts=(mount("/srv"),)))],
-            ["/data of app goes back to /srv. The newer data stays in data"],
+            ["/data of app is mounted from /srv again. The newer data stays in data"],
         ),
     ],
 )
