@@ -108,8 +108,9 @@ def file_path(request: EngineRequest) -> str:
 def cause_of(request: EngineRequest) -> Cause:
     """Return who made this request, for its events."""
     peer = cast("Peer | None", request.state.get("peer"))
+    headers = request.headers
     return Cause(
-        actor=peer.actor_for(request.headers.get("X-Forwarded-For", "")) if peer else "api",
+        actor=peer.actor_for(headers.get("X-Forwarded-For", ""), headers.get("User-Agent", "")) if peer else "api",
         correlation=cast(str, request.state["correlation"]),
         causation=f"{request.method} {request.path}",
     )

@@ -8,6 +8,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import override
 
+from engine.aggregates.values.actor import CONSOLE_AGENT
 from engine.config import rootless
 
 DEFAULT_DATA_ROOT = Path("/var/lib/ishmael")
@@ -62,7 +63,7 @@ def request_engine(path: str, target: str, timeout_s: float, method: str = "GET"
         target: The path and query.
         timeout_s: The limit for each operation on the socket.
         method: The HTTP method.
-        client: The address on whose behalf the request is made.
+        client: The address of the browser on whose behalf the console makes the request.
 
     Raises:
         HttpStatusError: The engine answered with an error.
@@ -71,7 +72,8 @@ def request_engine(path: str, target: str, timeout_s: float, method: str = "GET"
     """
     connection = _UnixConnection(path, timeout_s)
     try:
-        connection.request(method, target, headers={"X-Forwarded-For": client} if client else {})
+        headers = {"X-Forwarded-For": client, "User-Agent": CONSOLE_AGENT} if client else {}
+        connection.request(method, target, headers=headers)
         response = connection.getresponse()
         body = response.read(LENGTH_MAX)
         if response.status < 400:

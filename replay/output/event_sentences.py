@@ -31,7 +31,7 @@ from engine.lib.printable import abridged
 from engine.planning.upgrade.messages import described
 from replay.log.reader import name_of
 from replay.output.dependency_sentences import of_dependencies
-from replay.output.people import process_of
+from replay.output.people import on_behalf_of, process_of
 from replay.output.refusal_sentences import attempt, reason
 from replay.output.swarm_event_sentences import of_swarm
 from replay.output.to_plain import clock_time, payload, plain
@@ -58,7 +58,8 @@ def actor(text: str) -> str:
             name = f" ({who.user})" if who.user else ""
             login = f", logged in as {who.login}" if who.login else ""
             process = process_of(text)
-            return f"uid {who.uid}{name}{login}" + (f", by {process}" if process else "")
+            parts = (f"uid {who.uid}{name}{login}", on_behalf_of(who), process and f"by {process}")
+            return ", ".join(filter(None, parts))
         case ActorKind.REACTOR:
             return f"the {who.name} reactor"
         case ActorKind.TLS:

@@ -51,20 +51,27 @@ def process_of(actor: str) -> str:
     return f"{program}{pid}{parent}" + (f" in the container {container}" if container else "")
 
 
+def on_behalf_of(who: Actor) -> str:
+    """Say for whom a process has acted, as in `in the console, from 10.0.0.7`; "" if it has named nobody."""
+    if who.is_console:
+        return f"in the console, from {who.forwarded_for}"
+    return f"for a client at {who.forwarded_for}" if who.forwarded_for else ""
+
+
 def as_sentences(text: str) -> str:
     """Capitalise phrases such as `the engine` where they begin a sentence. Names, such as `carol`, stay as they are."""
     return _BEGINNING.sub(lambda match: match[1] + match[2].capitalize(), text)
 
 
 def _name_of_process(who: Actor) -> str:
-    client = f"for a client at {who.forwarded_for}" if who.forwarded_for else ""
+    client = on_behalf_of(who)
     if who.container:
         return f"the container {who.container}" + (f" ({client})" if client else "")
     account = who.user or f"user {who.uid}"
     how = [f"as {account}"] if who.login else []
     if who.is_unidentified:
         how.append("unidentified process")
-    if who.program not in ("", USUAL_CLIENT):
+    if who.program not in ("", USUAL_CLIENT) and not who.is_console:
         how.append(f"with {who.program[:PROGRAM_LENGTH_MAX]}")
     if client:
         how.append(client)

@@ -2,6 +2,7 @@
 // in the log, so filters, which hide events, do not change it.
 (() => {
   const KINDS = ["swarm", "node", "service", "task", "secret", "config", "container", "network", "image", "volume", "engine"];
+  const PARTY_GROUPS = { person: "People", container: "Containers", other: "Others" };
   const ROWS_MAX = 100, OPEN_ROWS_MAX = 12;
   let picture = page.data, marks = [];
   let shown = [], byPosition = new Map(), effects = new Map(), ofLane = [];
@@ -10,6 +11,8 @@
   const chart = new Chart($("chart"), $("canvas"), $("space")), hint = $("event").firstChild;
 
   const laneOf = (mark) => picture.lanes[mark.lane];
+  const who = (mark) => picture.actors[mark.actor].text;
+  const keyOf = (party) => `${party.kind}:${party.name}`; // Party (actors.py)
   const headline = (mark) => `${laneOf(mark).label} ${mark.sentence}`;
   const link = (mark) => el("a", { href: `#@${mark.position}` }, headline(mark));
 
@@ -30,19 +33,31 @@
   }
 
   // -- filters -----------------------------------------------------------------------------------------------------
+  function drawParties() {
+    const selected = $("actor").value, parties = new Map(picture.actors.map(({ party }) => [keyOf(party), party]));
+    const keys = [...parties.keys()].sort(new Intl.Collator("en", { numeric: true }).compare);
+    const options = (kind) => keys.filter((key) => parties.get(key).kind === kind).map((value) => el("option", { value }, `by ${parties.get(value).name}`));
+    fillIfChanged($("actor"), keys, () => [
+      el("option", { value: "" }, "by everybody"), ...options("console"), ...options("engine"),
+      ...Object.entries(PARTY_GROUPS).map(([kind, label]) => options(kind).length && el("optgroup", { label }, options(kind))),
+    ]);
+    const value = parties.has(selected) ? selected : "";
+    if ($("actor").value !== value) $("actor").value = value;
+  }
+
   function drawFilters() {
-    const actors = [["", "by everybody"], ...picture.actors.entries()];
-    reconcile($("actor"), actors, ([value]) => `${value}`, ([value]) => el("option", { value }), (option, [, name]) => { option.text = name; });
+    drawParties();
     const checkbox = (kind) => el("label", {}, el("input", { type: "checkbox", value: kind, checked: true }), kind === "engine" || kind === "swarm" ? kind : `${kind}s`);
     reconcile($("kinds"), KINDS.filter((kind) => picture.lanes.some((lane) => lane.kind === kind)), (kind) => kind, checkbox, () => {});
   }
 
   let wanted = [];
   function filter() {
-    const word = $("object").value.trim().toLowerCase(), actor = $("actor").value;
+    const word = $("object").value.trim().toLowerCase(), party = $("actor").value, onlyRemovals = $("only-removals").checked;
+    const wantedActors = picture.actors.map((actor) => !party || keyOf(actor.party) === party);
     const kinds = new Set([...document.querySelectorAll("#kinds input:checked")].map((box) => box.value));
     wanted = picture.lanes.map((one) => kinds.has(one.kind) && (!word || [one.stream, one.group, one.container_group, ...one.names].some((name) => name.toLowerCase().includes(word))));
-    shown = marks.filter((mark) => wanted[mark.lane] && (actor === "" || mark.actor === +actor));
+    shown = marks.filter((mark) => wanted[mark.lane] && wantedActors[mark.actor] && (mark.is_removal || !onlyRemovals));
     const used = new Set(shown.map((mark) => mark.lane));
     const group = (lane) => picture.lanes[lane].group, groups = new Set([...used].map(group));
     picture.lanes.forEach((one, lane) => { if (one.kind === "node" && groups.has(one.group)) used.add(lane); });
@@ -124,8 +139,8 @@
     fill($("event"), el("h3", {}, headline(chosen)), failure && el("p", {}, failure.text),
       failure?.output.length && el("pre", {}, failure.output.map((line) => el("div", {}, line))),
       el("dl", {},
-        fact("when", `${dayAndClock(chosen.time_ms)} ${zone(chosen.time_ms)}`), fact("who", picture.actors[chosen.actor]),
-        fact("asked by", first.actor !== chosen.actor && picture.actors[first.actor]), fact("because", cause && link(cause)),
+        fact("when", `${dayAndClock(chosen.time_ms)} ${zone(chosen.time_ms)}`), fact("who", who(chosen)),
+        fact("asked by", first.actor !== chosen.actor && who(first)), fact("because", cause && link(cause)),
         fact("event", `${chosen.source || `@${chosen.position}`} ${chosen.name}`)),
       list("Led to", led), list("Same request", others));
   }
@@ -134,7 +149,7 @@
     chosen = mark; now = mark.position;
     if (numberOf(mark) < 0) {
       // A filter hides the event. Links show it anyway.
-      $("object").value = ""; $("actor").value = "";
+      $("object").value = ""; $("actor").value = ""; $("only-removals").checked = false;
       for (const box of document.querySelectorAll("#kinds input")) box.checked = true;
       filter();
     }
@@ -159,7 +174,6 @@
   function takeData() {
     if (picture.generation !== page.data.generation) { // events, rows and actors have other numbers now
       chosen = null; now = Infinity;
-      $("actor").value = "";
       $("event").classList.remove("bad");
       fill($("event"), hint);
     }
@@ -172,7 +186,7 @@
 
   // -- input -------------------------------------------------------------------------------------------------------
   function listen() {
-    for (const id of ["object", "actor", "shorten", "kinds"]) $(id).addEventListener("input", filter);
+    for (const id of ["object", "actor", "only-removals", "shorten", "kinds"]) $(id).addEventListener("input", filter);
     $("filters").addEventListener("submit", (event) => event.preventDefault());
     $("slider").addEventListener("input", () => move(+$("slider").value));
     $("back").onclick = () => step(-1); $("next").onclick = () => step(1);
@@ -213,7 +227,7 @@
       tip.hidden = number === null; box.style.cursor = tip.hidden ? "" : "pointer";
       if (tip.hidden) return;
       const mark = shown[number], place = box.getBoundingClientRect();
-      fill(tip, el("b", {}, headline(mark)), el("span.soft", {}, `${dayAndClock(mark.time_ms)} · ${picture.actors[mark.actor]}`));
+      fill(tip, el("b", {}, headline(mark)), el("span.soft", {}, `${dayAndClock(mark.time_ms)} · ${who(mark)}`));
       tip.style.left = `${Math.max(0, Math.min(event.clientX - place.left + 14, chart.width - tip.offsetWidth - 8))}px`;
       tip.style.top = `${event.clientY - place.top + box.scrollTop + 14}px`;
     });

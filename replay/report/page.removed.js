@@ -17,15 +17,19 @@
     await refresh();
   }
 
+  function who({ User, Program, IsConsole, ForwardedFor }) {
+    if (IsConsole) return `${User} in the console, from ${ForwardedFor}`;
+    return [User, Program && `with ${Program}`, ForwardedFor && `for a client at ${ForwardedFor}`].filter(Boolean).join(" ");
+  }
+
   function entry(removal, objects) {
-    const who = removal.Program ? `${removal.User} with ${removal.Program}` : removal.User;
     const action = removal.Superseded.length ? el("span", {}, "Replaced since: ", el("code", {}, `docker undo --replace ${removal.ID.slice(0, 12)}`))
       : !answer.controls ? el("code", {}, `docker undo ${removal.ID.slice(0, 12)}`)
       : el("button", { type: "button", ariaLabel: `undo the removal of ${shortName(removal.Objects[0].Name)}`, onclick: (event) => restore(event, removal) },
         removal.Objects.length > 1 ? `Undo all ${removal.Objects.length}` : "Undo");
     const shown = objects.slice(0, NAMES_MAX), others = removal.Objects.length - shown.length;
     return [
-      el("h3", {}, `${dayAndClock(Date.parse(removal.RemovedAt))}, by ${who}`),
+      el("h3", {}, `${dayAndClock(Date.parse(removal.RemovedAt))}, by ${who(removal)}`),
       ...shown.map((object) => el("p.sized", {},
         el("span", {}, el("span.soft", {}, object.Type), ` ${shortName(object.Name)}`, object.NotKept && el("span.soft", {}, object.Restorable ? " (needs a pull)" : ` (not kept: ${object.NotKept})`)),
         el("span", {}, object.NotKept || object.Type === "network" ? "" : object.Size < 0 ? "not measured yet" : size(object.Size)))),
@@ -37,7 +41,7 @@
 
   function draw() {
     const word = $("removed-search").value.trim().toLowerCase(), removals = answer?.items ?? [];
-    const matching = (removal) => removal.Objects.filter((object) => `${object.Type} ${object.Name}\n${removal.User}`.toLowerCase().includes(word));
+    const matching = (removal) => removal.Objects.filter((object) => `${object.Type} ${object.Name}\n${who(removal)}`.toLowerCase().includes(word));
     const shown = removals.filter((removal) => (word ? matching(removal).length : !isUpdate(removal)));
     const hidden = word ? 0 : removals.filter(isUpdate).flatMap((removal) => removal.Superseded).length;
     reconcile($("removals"), shown, (removal) => removal.ID, () => el("li.panel"),

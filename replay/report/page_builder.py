@@ -22,6 +22,7 @@ from replay.log.last_output import last_output
 from replay.log.log_set import SWARM, Source
 from replay.log.reader import LogReader
 from replay.log.state import living_at
+from replay.report.actors import PageActor
 from replay.report.cards import CardBuilder
 from replay.report.output_lines import displayed
 from replay.report.page_data import FailureEntry, Lane, LaneBuilder, Mark, PageData
@@ -110,7 +111,7 @@ class PageBuilder:
             for source, position in zip(sources, after, strict=True)
         }
         self._lanes: list[Lane] = []
-        self._actors: dict[str, int] = {}
+        self._actors: dict[PageActor, int] = {}
         self._marks: list[Mark] = []
 
     def read(self, sources: Sequence[Source], upto: Mapping[str, int] | None = None) -> None:

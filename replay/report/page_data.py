@@ -14,13 +14,14 @@ from engine.aggregates.container.exec import ExecState
 from engine.aggregates.container.lifecycle import Status
 from engine.aggregates.container.state import ContainerState
 from engine.aggregates.decider import Event, Recorded
-from engine.aggregates.image.image import ImageState
+from engine.aggregates.image.image import ImageRemoved, ImageRemoveRequested, ImageState, ImageUntagged
 from engine.aggregates.image.transfer import TransferFailed
-from engine.aggregates.network.network import NetworkCreateFailed, NetworkState
+from engine.aggregates.network.network import NetworkCreateFailed, NetworkRemoved, NetworkRemoveRequested, NetworkState
 from engine.aggregates.swarm.cluster import ClusterForked, SwarmState
-from engine.aggregates.swarm.node import SILENT, NodeState, NodeWentDown
-from engine.aggregates.swarm.service import ServiceRolledBack, ServiceState
-from engine.aggregates.swarm.task import TaskEnded, TaskReported, TaskState
+from engine.aggregates.swarm.node import SILENT, NodeRemoved, NodeState, NodeWentDown
+from engine.aggregates.swarm.service import ServiceRemoved, ServiceRemoveRequested, ServiceRolledBack, ServiceState
+from engine.aggregates.swarm.task import TaskEnded, TaskRemoved, TaskReported, TaskState
+from engine.aggregates.swarm.task_file import FileRemoved
 from engine.aggregates.system.conditions import ConditionRaised
 from engine.aggregates.system.daemon import DaemonStarted, SupervisorLost
 from engine.aggregates.system.drift import DriftLeft
@@ -28,16 +29,16 @@ from engine.aggregates.system.refusal import RequestRefused
 from engine.aggregates.values.container.health import HealthStatus
 from engine.aggregates.values.ids import short
 from engine.aggregates.values.image.reference import familiar
-from engine.aggregates.volume import VolumeState
+from engine.aggregates.volume import VolumeRemoved, VolumeRemoveRequested, VolumeState
 from engine.lib.gocompat import regexp
 from replay.explain.explanation import Failure
 from replay.log.groups import group_of
 from replay.log.reader import name_of
 from replay.log.state import SINGLETON_LABELS, StateAt
 from replay.output import event_sentences
-from replay.output.people import is_person
 from replay.output.swarm_event_sentences import BOOKKEEPING, image_of, with_node_names
 from replay.output.to_plain import with_short_ids
+from replay.report.actors import PageActor, page_actor
 from replay.report.cards import Card
 
 LANES = (
@@ -60,6 +61,12 @@ _FAILURES = (
     c.ContainerStartFailed, c.ContainerOutOfMemory, c.ContainerConnectFailed, c.ContainerFillFailed, SupervisorLost,
     NetworkCreateFailed, TransferFailed, DriftLeft, ConditionRaised, ClusterForked,
 )  # fmt: skip
+_REMOVALS = (
+    c.ContainerRemoveRequested, c.ContainerRemoved, NetworkRemoveRequested, NetworkRemoved, ImageUntagged,
+    ImageRemoveRequested, ImageRemoved, VolumeRemoveRequested, VolumeRemoved, ServiceRemoveRequested, ServiceRemoved,
+    TaskRemoved, NodeRemoved, FileRemoved,
+)  # fmt: skip
+"""The requests count too: they name who has asked, whereas the engine reports the end."""
 _STARTS = ("start-up", "recovery")
 """The correlations of start-ups. They are the same at each start, and not requests."""
 _POSITION = regexp.compile(r"@(\d+)")
@@ -102,6 +109,7 @@ class Mark(msgspec.Struct, frozen=True, kw_only=True):
         says: Other facts after the event, as pairs of name and value.
         ended: The object no longer exists.
         bad: The event is a failure.
+        is_removal: The event asks for the removal of the object or of an image's name, or completes it.
         source: The event's log and its position there, on a page of several logs.
     """
 
@@ -118,6 +126,7 @@ class Mark(msgspec.Struct, frozen=True, kw_only=True):
     says: tuple[tuple[str, str], ...]
     ended: bool
     bad: bool = False
+    is_removal: bool = False
     source: str = ""
 
 
@@ -148,7 +157,7 @@ class PageData(msgspec.Struct, frozen=True, kw_only=True):
     """
 
     lanes: tuple[Lane, ...]
-    actors: tuple[str, ...]
+    actors: tuple[PageActor, ...]
     marks: tuple[Mark, ...]
     head: int
     cut: int
@@ -171,7 +180,7 @@ class LaneBuilder:
         self._engine_state = engine_state
         self._lanes: list[Lane] = []
         self._by_stream: dict[str, int] = {}
-        self._actors: dict[str, int] = {}
+        self._actors: dict[PageActor, int] = {}
         self._marks: list[Mark] = []
         self._host = ""
         self._failed: set[str] = set()
@@ -221,7 +230,7 @@ class LaneBuilder:
             lane.group = self._engine_state.label(f"node:{lane.node}") if lane.node else ""
         return PageData(
             lanes=tuple(self._lanes),
-            actors=tuple(event_sentences.actor(actor) if is_person(actor) else "the engine" for actor in self._actors),
+            actors=tuple(self._actors),
             marks=tuple(marks[cut:]),
             head=self._engine_state.position,
             cut=cut,
@@ -265,7 +274,7 @@ class LaneBuilder:
             lane=lane,
             name=name_of(recorded.event),
             sentence=("exec: " if recorded.kind == "exec" else "") + sentence,
-            actor=self._actors.setdefault(recorded.cause.actor, len(self._actors)),
+            actor=self._actors.setdefault(page_actor(recorded.cause.actor), len(self._actors)),
             correlation="" if recorded.cause.correlation in _STARTS else recorded.cause.correlation,
             cause=int(cause[1]) if cause else 0,
             asked="" if cause else recorded.cause.causation,
@@ -273,6 +282,7 @@ class LaneBuilder:
             says=() if ended or state is None else _facts(state, self._engine_state),
             ended=ended,
             bad=bad,
+            is_removal=isinstance(recorded.event, _REMOVALS),
         )
 
 

@@ -13,8 +13,10 @@ from engine.lib.gocompat import regexp
 _PROCESS = regexp.compile(
     r"(?s)uid=(?P<uid>-?\d+)(?: gid=(?P<gid>-?\d+))?(?: pid=(?P<pid>\d+))?(?: container=(?P<container>\?|[^\s:]*:\w+))?"
     r"(?: user=(?P<user>\S+))?(?: login=(?P<login>\S+))?(?: parent=(?P<parent>\S+))?(?P<has_exe> exe=(?P<exe>.*?))?"
-    r"(?: for=(?P<forwarded_for>\S+))?"
+    r"(?P<via_console> via=console)?(?: for=(?P<forwarded_for>\S+))?"
 )
+CONSOLE_AGENT = "ishmael-console"
+"""The `User-Agent` with which `replay serve` passes on the request of a browser."""
 
 
 class ActorKind(enum.Enum):
@@ -25,6 +27,7 @@ class ActorKind(enum.Enum):
     TLS = "tls:"  # tls:carol
     REACTOR = "reactor:"  # reactor:restart
     NODE = "node:"
+    MANAGER = "manager:"  # manager:NODE_ID tls:carol
     OTHER = ""  # signal:SIGHUP, ishmaeld restore
 
 
@@ -42,6 +45,8 @@ class Actor(msgspec.Struct, frozen=True, kw_only=True):
         parent: The script or program that has run the process.
         exe: The path of the process's executable.
         forwarded_for: The client address on whose behalf the process says it acts. The engine does not verify it.
+        is_console: The process says that it is the console, and that `forwarded_for` is a browser. The engine does not
+            verify that either.
     """
 
     kind: ActorKind
@@ -58,6 +63,12 @@ class Actor(msgspec.Struct, frozen=True, kw_only=True):
     parent: str = ""
     exe: str | None = None
     forwarded_for: str = ""
+    is_console: bool = False
+
+    @property
+    def client_of_manager(self) -> str:
+        """The text of the actor for whom a manager of the swarm has acted on this node, or ""."""
+        return self.name.partition(" ")[2] if self.kind is ActorKind.MANAGER else ""
 
     @property
     def host_user(self) -> int | None:
@@ -99,6 +110,7 @@ def format_actor(actor: Actor) -> str:
         "login": actor.login or None,
         "parent": actor.parent or None,
         "exe": actor.exe,
+        "via": "console" if actor.is_console else None,
         "for": actor.forwarded_for or None,
     }
     return " ".join(f"{name}={value}" for name, value in fields.items() if value is not None)
@@ -134,4 +146,5 @@ def parse_actor(text: str) -> Actor:
         parent=match["parent"],
         exe=match["exe"] if match["has_exe"] else None,
         forwarded_for=match["forwarded_for"],
+        is_console=bool(match["via_console"]),
     )

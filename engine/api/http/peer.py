@@ -13,7 +13,7 @@ from typing import Any, NamedTuple
 from msgspec.structs import replace
 
 from engine.aggregates.system.refusal import DENIED
-from engine.aggregates.values.actor import Actor, ActorKind, format_actor
+from engine.aggregates.values.actor import CONSOLE_AGENT, Actor, ActorKind, format_actor
 from engine.aggregates.values.ids import short
 from engine.aggregates.values.traceparent import traceparent
 from engine.config import rootless
@@ -120,11 +120,12 @@ class Peer:
         """The current name of its container; "" if there is none."""
         return self._lookup.name_of(self.origin.container_id) if self._lookup is not None else ""
 
-    def actor_for(self, forwarded: str) -> str:
+    def actor_for(self, forwarded: str, user_agent: str) -> str:
         """Return the client as the log records it.
 
-        A local process may name its own client in X-Forwarded-For, which adds `for=10.0.0.7`. That is only its claim:
-        it is recorded, and decides nothing.
+        A local process may name its own client in X-Forwarded-For, which adds `for=10.0.0.7`. If its User-Agent
+        is that of the console, `via=console` is added too. Both are only its claims: they are recorded, and grant
+        nothing.
         """
         if self.certificate:
             return format_actor(Actor(kind=ActorKind.TLS, name=printable(self.common_name)))
@@ -132,8 +133,9 @@ class Peer:
             host, _, port = self.address.rpartition(":")
             return format_actor(Actor(kind=ActorKind.TCP, name=host, port=port))
         client = forwarded.rpartition(",")[2].strip()
-        is_address = client and _ADDRESS.fullmatch(client)
-        return format_actor(replace(self._process, forwarded_for=client) if is_address else self._process)
+        if not client or not _ADDRESS.fullmatch(client):
+            return format_actor(self._process)
+        return format_actor(replace(self._process, forwarded_for=client, is_console=user_agent == CONSOLE_AGENT))
 
     @functools.cached_property
     def _process(self) -> Actor:

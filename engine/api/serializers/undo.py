@@ -3,9 +3,10 @@
 from collections.abc import Container, Iterable
 
 from engine.aggregates.kept import KeptState
+from engine.aggregates.values.actor import parse_actor
 from engine.api.serializers.times import rfc3339_nano
 from engine.operations.undo.requests import Outcome
-from engine.planning.actors import program_of, user_of
+from engine.planning.actors import user_of
 from engine.planning.undo.limits import Sizes, sizes_of
 from engine.planning.undo.removals import Removal
 from engine.planning.upgrade.targets import projects_needing
@@ -13,10 +14,13 @@ from engine.projections.views import Views
 
 
 def removal(removed: Removal, sizes: Sizes) -> dict[str, object]:
+    who = parse_actor(removed.by.actor)
     return {
         "ID": removed.id,
         "User": user_of(removed.by.actor),
-        "Program": program_of(removed.by.actor),
+        "Program": who.program,
+        "IsConsole": who.is_console,
+        "ForwardedFor": who.forwarded_for,
         "RemovedAt": rfc3339_nano(removed.at),
         "KeptUntil": rfc3339_nano(min(record.until for record in removed.records)),
         "Objects": objects(removed.records, sizes),

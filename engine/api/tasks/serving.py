@@ -34,7 +34,7 @@ class _Manager(Peer):
         self._actor = actor
 
     @override
-    def actor_for(self, forwarded: str) -> str:
+    def actor_for(self, forwarded: str, user_agent: str) -> str:
         return self._actor
 
 

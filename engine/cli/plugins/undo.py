@@ -54,7 +54,7 @@ def _print_list(removals: Sequence[Document]) -> None:
     rows = []
     for removal in removals:
         until = datetime.fromisoformat(removal["KeptUntil"]).astimezone().strftime("%Y-%m-%d %H:%M")
-        origin = [removal["ID"][:ID_LENGTH], ago(removal["RemovedAt"]), removal["User"] + _program(removal, " ({})")]
+        origin = [removal["ID"][:ID_LENGTH], ago(removal["RemovedAt"]), _remover(removal)]
         for item in removal["Objects"]:
             size = "" if item["NotKept"] else human_size(item["Size"]) if item["Size"] >= 0 else "N/A"
             if not item["Restorable"]:
@@ -67,7 +67,8 @@ def _print_list(removals: Sequence[Document]) -> None:
 
 
 def _print_restored(answer: Document, *, dry_run: bool) -> None:
-    origin = f"{answer['User']} removed{_program(answer, ' with `{}`')} {ago(answer['RemovedAt']).lower()}"
+    how = f" in the {_console(answer)}" if answer.get("IsConsole") else _program(answer, " with `{}`")
+    origin = f"{answer['User']} removed{how} {ago(answer['RemovedAt']).lower()}"
     summary = _summary(answer["Objects"], "" if answer["Errors"] else "to be started" if dry_run else "started again")
     print(printable(f"{'Would restore' if dry_run else 'Restored'} what {origin}: {summary}."))
     _print_names(answer["Objects"])
@@ -100,6 +101,15 @@ def _summary(objects: Sequence[Document], started: str) -> str:
         if items:
             parts.append(f"{count} {kind}{'s' if count != 1 else ''}{detail}")
     return ", ".join(parts) or "nothing"
+
+
+def _remover(removal: Document) -> str:
+    how = f" ({_console(removal)})" if removal.get("IsConsole") else _program(removal, " ({})")
+    return f"{removal['User']}{how}"
+
+
+def _console(removal: Document) -> str:
+    return f"console from {removal['ForwardedFor']}"
 
 
 def _program(removal: Document, template: str) -> str:

@@ -136,7 +136,7 @@ def test_the_page_changes_containers_with_control(engine: Engine, browser: Brows
         engine.wait_for(lambda: "shop" not in browser.text("#containers"), 60)
         assert not browser.run("document.querySelector('#details').open")
     assert engine.request("GET", "/containers/shop/json")[0] == 404
-    assert "for a client at 127.0.0.1" in " ".join(engine.replay("why", "shop").stdout.split())
+    assert "in the console, from 127.0.0.1" in " ".join(engine.replay("why", "shop").stdout.split())
 
 
 def test_the_page_undoes_a_removal_with_control(engine: Engine, browser: Browser) -> None:
@@ -190,6 +190,55 @@ def test_the_removed_view_has_sizes_and_a_search_and_offers_no_undo_of_updates(
     superseded = [key for removal in engine.json("/undo") for key in removal["Superseded"]]
     assert len(superseded) == 2
     assert last not in superseded
+
+
+def test_history_and_removed_name_the_console_and_filter_by_party(engine: Engine, browser: Browser) -> None:
+    def choose(label: str) -> None:
+        option = f"[...$('actor').options].find((option) => option.text === '{label}')"
+        browser.run(f"{option}.selected = true; $('actor').dispatchEvent(new Event('input'))")
+
+    def shown_events() -> list[str]:
+        browser.run("$('chart').focus()")
+        browser.press("Home")
+        events = []
+        for _ in range(int(browser.run("$('slider').max")) + 1):
+            events.append(browser.text("#event h3"))
+            browser.press("ArrowRight")
+        return events
+
+    install_cli_plugins(engine)
+    ledger = engine.out("create", "--name=ledger", "--stop-timeout=0", "busybox", "sleep", "1000")
+    for command in ("create", "rm"):
+        engine.cli("volume", command, "ledger-data")
+    with serving(engine, "--control") as url:
+        browser.open(f"{url}#/containers/{ledger}", width=PHONE)
+        browser.run("window.confirm = () => true")
+        for action in ("start", "stop", "remove"):
+            click_when_there(engine, browser, f"[aria-label='{action} ledger']:enabled")
+        engine.wait_for(lambda: "ledger" not in browser.text("#containers"), DEADLINE_S)
+        browser.click("#tabs [href='#/removed']")
+        wait_for_text(engine, browser, "#removals", r"by \w+ in the console, from 127\.0\.0\.1 container ledger")
+
+        browser.click("#tabs [href='#/history']")
+        user = engine.json("/undo")[0]["User"]
+        options = browser.run("[...$('actor').options].map((option) => option.text)")
+        assert options == ["by everybody", "by the console", "by the engine", f"by {user}"]
+        browser.click("#object")
+        browser.type("ledger")
+        choose("by the console")
+        assert len(shown_events()) >= 3
+        browser.click("#only-removals")
+        (removal,) = shown_events()
+        assert removal.startswith("ledger asked to be removed")
+        assert re.search(rf"who {user} \(.*in the console, from 127\.0\.0\.1\)", browser.text("#event"))
+        assert "python" not in browser.text("#event")
+        choose(f"by {user}")
+        (removal,) = shown_events()
+        assert removal.startswith("ledger-data ")
+        choose("by everybody")
+        assert len(shown_events()) == 4
+    assert f"{user} (console from 127.0.0.1)" in engine.out("undo", "--list")
+    assert "removed in the console from 127.0.0.1" in engine.out("undo", "ledger")
 
 
 FORUM = """
@@ -253,7 +302,7 @@ def test_the_upgrades_are_listed_and_a_rollback_asks_first(browser: Browser, tmp
             browser.click("#plan [value=yes]")
             wait_for_text(engine, browser, "#rollback-outcome", "forum was rolled back to before upgrade 1.*@rollback-")
             assert running() == (first, ["1"])
-        assert "for a client at 127.0.0.1" in " ".join(engine.replay("why", "forum").stdout.split())
+        assert "in the console, from 127.0.0.1" in " ".join(engine.replay("why", "forum").stdout.split())
 
 
 def test_the_disk_view_shows_what_uses_the_space(engine: Engine, browser: Browser) -> None:

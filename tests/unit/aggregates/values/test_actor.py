@@ -16,6 +16,8 @@ STORED = {
     "uid=0 gid=5 pid=412 user=root login=carol parent=cleanup.sh exe=/usr/bin/docker for=::1": process(
         gid=5, pid=412, user="root", login="carol", parent="cleanup.sh", exe="/usr/bin/docker", forwarded_for="::1"
     ),
+    "uid=0 exe=/a via=console for=::1": process(exe="/a", is_console=True, forwarded_for="::1"),
+    "manager:abc tls:carol": Actor(kind=ActorKind.MANAGER, name="abc tls:carol"),
     "uid=0 container=web:4f5e2a01bc9d exe=/a": process(container_name="web", container_id="4f5e2a01bc9d", exe="/a"),
     "uid=0 container=:4f5e2a01bc9d": process(container_id="4f5e2a01bc9d"),
     "uid=0 container=? user=root": process(is_unidentified=True, user="root"),

@@ -13,6 +13,7 @@ from pathlib import Path
 import pytest
 
 from replay.log.groups import Group, GroupKind
+from replay.report.actors import ENGINE, PageActor, Party
 from replay.report.cards import Card, Tone
 from replay.report.page import page
 from replay.report.page_data import FailureEntry, Lane, Mark, PageData
@@ -130,7 +131,7 @@ def test_twenty_thousand_events_open_and_move_at_once(tmp_path: Path, browser: B
     )  # fmt: skip
     lanes = tuple(Lane(stream=f"container:{lane}", kind="container", label=f"job-{lane}") for lane in range(1000))
     html = tmp_path / "many.html"
-    html.write_text(page(PageData(lanes=lanes, actors=("root",), marks=marks, head=20_000, cut=0)))
+    html.write_text(page(PageData(lanes=lanes, actors=(ENGINE,), marks=marks, head=20_000, cut=0)))
     browser.open(f"file://{html}#/history")
     opened = browser.cpu_seconds()
     assert opened < 10
@@ -154,12 +155,13 @@ def test_text_from_the_log_is_never_markup(tmp_path: Path, browser: Browser) -> 
         id="x", name=evil, image=evil, group=Group(GroupKind.POD, evil), member=evil, host=evil, tone="failed",
         status=evil, detail=evil, since_ms=1.0, ports=(evil,), explanation=evil,
     )  # fmt: skip
+    actor = PageActor(evil, Party("person", evil))
     picture = PageData(
-        lanes=(lane,), actors=(evil,), marks=(mark,), head=1, cut=0, host=evil, failures=(failure,), cards=(card,)
+        lanes=(lane,), actors=(actor,), marks=(mark,), head=1, cut=0, host=evil, failures=(failure,), cards=(card,)
     )
     html.write_text(page(picture))
     for address, places in (
-        ("#@1", ("#host", "#event", "#state")),
+        ("#@1", ("#host", "#actor", "#event", "#state")),
         ("#/containers/x", (".group summary", ".card", "#failures p", "#failures pre", "#facts", "#output")),
     ):
         browser.open(f"file://{html}{address}")
