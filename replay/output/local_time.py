@@ -3,7 +3,8 @@
 from datetime import UTC, datetime, tzinfo
 
 from engine.lib.clock import SECOND_NS
-from engine.lib.gocompat.duration import human_duration
+
+_UNITS_S = {"day": 86_400, "hour": 3600, "minute": 60, "second": 1}
 
 
 class LocalTime:
@@ -51,8 +52,18 @@ def zone_name(when: datetime) -> str:
 
 
 def duration(length_ns: int) -> str:
-    """Format a duration roughly, as Docker does: `19 seconds` or `about an hour`."""
-    return human_duration(length_ns).lower()
+    """Format a duration for a sentence, in its two largest units: `19 seconds` or `1 hour 25 minutes`.
+
+    Docker's format is too rough for that: it calls 119 seconds "about a minute".
+    """
+    rest_s = max(length_ns, 0) // SECOND_NS
+    units = [unit for unit, unit_s in _UNITS_S.items() if unit_s <= rest_s]
+    parts = []
+    for unit in units[:2]:
+        count, rest_s = divmod(rest_s, _UNITS_S[unit])
+        if count:
+            parts.append(f"{count} {unit}{'' if count == 1 else 's'}")
+    return " ".join(parts) or "less than a second"
 
 
 def exact_duration(length_ns: int) -> str:

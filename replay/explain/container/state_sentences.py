@@ -115,15 +115,15 @@ def _restarts(history: ContainerHistory, ended: Ending, formatter: Formatter) ->
     waiting = history.state.status is Status.RESTARTING
     restarts = history.restarts if waiting else earlier_restarts(history)
     policy = history.state.host.restart_policy
-    if waiting:
-        summary = f" {_restart_summary(restarts[:-1])}" if len(restarts) > 1 else ""  # the last is yet to come
+    if waiting:  # The last restart is yet to come.
+        summary = f" {_restart_summary(history, restarts[:-1])}" if len(restarts) > 1 else ""
         if formatter.is_past:
             return summary
         return f"{summary} Its restart policy {formatter.tense('will start it again', 'was about to start it again')}."
     if not ended.failure or not restarts:
         return ""
     gave_up = policy.name == "on-failure" and 0 < policy.maximum_retry_count <= history.state.restart_count
-    return f" {_restart_summary(restarts)}" + (" Then its restart policy gave up." if gave_up else "")
+    return f" {_restart_summary(history, restarts)}" + (" Then its restart policy gave up." if gave_up else "")
 
 
 def earlier_restarts(history: ContainerHistory) -> tuple[Run, ...]:
@@ -137,22 +137,20 @@ def earlier_restarts(history: ContainerHistory) -> tuple[Run, ...]:
     return msgspec.structs.replace(history, runs=history.runs[:-1]).restarts
 
 
-def _restart_summary(restarts: tuple[Run, ...]) -> str:
-    """Describe several restarts, and the failed starts among them."""
-    first = restarts[0].restart
-    last = restarts[-1].restart
-    assert first is not None, "restarts are runs that were followed by one"
-    assert last is not None, "restarts are runs that were followed by one"
+def _restart_summary(history: ContainerHistory, restarts: tuple[Run, ...]) -> str:
+    """Describe several restarts that have taken place, and the failed starts among them."""
     if failed := [run.failed_start for run in restarts if run.failed_start is not None]:
         span = duration(failed[-1].time_ns - failed[0].time_ns)
         text = f"Its start had failed {len(failed)} times in {span}." if len(failed) > 1 else "One start had failed."
         exits = tuple(run for run in restarts if run.failed_start is None)
-        return f"{_restart_summary(exits)} {text}" if len(exits) > 1 else text
+        return f"{_restart_summary(history, exits)} {text}" if len(exits) > 1 else text
     codes = sorted({run.exited.exit_code for run in restarts if run.exited is not None})
     how = f" after exit code {describe_exit_code(codes[0])}" if len(codes) == 1 else ""
     if len(restarts) == 1:
         return f"It had been restarted once{how}."
-    times = f"{len(restarts)} times in {duration(last.time_ns - first.time_ns)}"
+    # The loop includes the wait before the last restart. The waits double, so that is about half of its length.
+    last_start = next(run.request for run in history.runs if run.request.position > restarts[-1].request.position)
+    times = f"{len(restarts)} times in {duration(last_start.time_ns - restarts[0].ended_at)}"
     return f"It was restarted {times}{', each time' + how if how else ''}."
 
 
@@ -282,7 +280,7 @@ def _how_started(history: ContainerHistory, run: Run, events_around: HostEventsA
         text = f"{ended.text}{series} It {formatter.running(since, again=True)}."
     else:
         restarts = history.restarts
-        again = f" {_restart_summary(restarts)}" if len(restarts) > 1 else ""
+        again = f" {_restart_summary(history, restarts)}" if len(restarts) > 1 else ""
         by = "Its restart policy" if before.restart is not None else "The engine"
         text = f"{ended.text}{again} {by} started it again, and it {formatter.running(since)}."
     return _verdict_on(ended, text, before.end.position)

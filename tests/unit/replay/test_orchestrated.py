@@ -85,7 +85,7 @@ def test_a_crash_loop_is_counted_across_containers(incident: Incident) -> None:
 
 def test_different_exit_codes_are_not_called_the_same(incident: Incident) -> None:
     crash(incident, 1, 2)
-    assert why(incident).verdict.endswith("It failed 2 times in about a minute.")
+    assert why(incident).verdict.endswith("It failed 2 times in 1 minute.")
 
 
 def test_a_pod_that_runs_again_is_explained_by_its_last_failure(incident: Incident) -> None:

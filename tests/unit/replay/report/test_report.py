@@ -11,15 +11,18 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
+from msgspec.structs import asdict
 
+from replay.explain.failures.host import failures
 from replay.log.groups import Group, GroupKind
 from replay.report.actors import ENGINE, PageActor, Party
-from replay.report.cards import Card, Tone
+from replay.report.cards import Card, CardBuilder, Tone
 from replay.report.page import page
 from replay.report.page_data import FailureEntry, Lane, Mark, PageData
 from replay.report.serve import CLIENTS_MAX
 from tests.deadlines import DEADLINE_S
 from tests.support.clients.browser import CHROMIUM, Browser
+from tests.support.models.incidents import Incident, MemoryLog
 from tests.unit.replay.conftest import Replay
 
 needs_browser = pytest.mark.skipif(CHROMIUM is None, reason="the Debian package chromium is not installed")
@@ -216,6 +219,31 @@ def test_the_report_of_a_busy_host_is_short_on_a_phone_and_shows_failures_first(
     assert "Compose project project-1 Ports 8005 → 80" in browser.text("#details")
     browser.press("Escape")
     assert (visible("#details"), browser.run("location.hash")) == ([], "#/containers")
+
+
+def page_of(incident: Incident, path: Path) -> str:
+    """Save a page with the failures and the cards of an incident, and return its address."""
+    log = MemoryLog(incident.memory.log)
+    cards = CardBuilder("")
+    cards.update(log, [incident.memory.state("container", key) for key in incident.ids.values()], log.head)
+    entries = tuple(FailureEntry(**asdict(failure)) for failure in failures(log, incident.memory.log, str))
+    data = PageData(lanes=(), actors=(), marks=(), head=log.head, cut=0, failures=entries, cards=tuple(cards.cards))
+    path.write_text(page(data))
+    return f"file://{path}"
+
+
+@pytest.mark.slow
+@needs_browser
+def test_the_length_of_a_restart_loop_includes_its_last_wait(tmp_path: Path, browser: Browser) -> None:
+    incident = Incident()
+    incident.run(policy="always")
+    for count in range(11):
+        incident.exit(1)
+        incident.restarted_by_policy(delay_s=min(60, 0.1 * 2**count))
+    incident.exit(1)
+    browser.open(f"{page_of(incident, tmp_path / 'loop.html')}#/containers/{incident.ids['web']}")
+    for place in ("#facts", "#failures"):
+        assert "It was restarted 11 times in 2 minutes 42 seconds" in browser.text(place)
 
 
 def test_a_partial_report_begins_with_the_earlier_state(replay: Replay) -> None:
