@@ -50,7 +50,7 @@ function usage(live, resource) {
   function drawCard(link, card) {
     link.className = `card ${card.tone}`;
     const since = moment(card.since_ms), ports = portList(card);
-    const isToday = new Date(card.since_ms).toDateString() === new Date(page.data.marks.at(-1)?.time_ms).toDateString();
+    const today = moment(page.data.marks.at(-1)?.time_ms), isToday = since.day === today.day && since.year === today.year;
     const when = `${card.tone === "running" ? "since" : isToday ? "at" : "on"} ${isToday ? since.clock.slice(0, 5) : since.day}`;
     fillIfChanged(link, [card, when], () => [
       drawing(card.tone),

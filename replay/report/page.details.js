@@ -72,7 +72,7 @@ const showDetails = (() => {
     const pattern = new RegExp(`(${word.replace(/[\\^$.*+?()[\]{}|]/g, "\\$&")})`, "i");
     const matching = all.filter((line) => pattern.test(line.text));
     const highlighted = (text) => (word ? text.split(pattern).map((part, index) => (index % 2 ? el("mark", {}, part) : part)) : text);
-    const time = (ms) => el("time", { title: new Date(ms).toISOString() }, el("span.day", {}, `${moment(ms).day} `), `${moment(ms).clock}.${String(Math.floor(ms % 1000)).padStart(3, "0")} `);
+    const time = (ms) => el("time", { title: `${dayAndClock(ms)} ${zone(ms)}` }, el("span.day", {}, `${moment(ms).day} `), `${moment(ms).clock}.${String(Math.floor(ms % 1000)).padStart(3, "0")} `);
     const follows = isAtEnd();
     fillIfChanged(output, [matching, word], () => matching.map((line) => el(line.is_stderr ? "div.stderr" : "div", {}, line.time_ms && time(line.time_ms), el("span", {}, highlighted(line.text)))));
     if (follows) output.scrollTop = output.scrollHeight;

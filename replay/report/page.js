@@ -51,6 +51,7 @@ const page = (() => {
   function draw() {
     const { host, marks, cut } = page.data, end = marks.at(-1);
     $("host").textContent = host || "Replay";
+    $("zone").textContent = `Times in ${zone(!isServed && end ? end.time_ms : Date.now())}`;
     document.title = host ? `${host} · Replay` : "Replay";
     $("span").textContent = !end ? "No events." : `${counted(marks.length, "event")} from ${dayAndClock(marks[0].time_ms)} to ${dayAndClock(end.time_ms)}, `
       + `${moment(end.time_ms).year} (${zone(end.time_ms)}).${cut ? ` The page leaves out ${counted(cut, "older event")}.` : ""}`;

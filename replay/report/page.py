@@ -9,6 +9,7 @@ import msgspec
 
 from engine.lib.printable import shown_in_json
 from replay.report.page_data import PageData
+from replay.report.time_zone import zone_periods
 
 SCRIPTS = (
     "page.dom.js",
@@ -41,6 +42,7 @@ def page(page_data: PageData) -> str:
         ("/*CSS*/", parts.joinpath("page.css").read_text("utf-8")),
         ("/*JS*/", "".join(parts.joinpath(name).read_text("utf-8") for name in SCRIPTS)),
         # JSON in which every `<` is escaped cannot contain `</script>` and `<!--`.
+        ("/*ZONE*/", msgspec.json.encode(zone_periods()).decode().replace("<", "\\u003c")),
         ("/*DATA*/", data(page_data).replace("<", "\\u003c")),
     ):
         html = html.replace(mark, text, 1)

@@ -78,6 +78,10 @@ class Browser:
         self._ask("Page.navigate", url=address)
         self.settle()
 
+    def set_time_zone(self, name: str) -> None:
+        """Move the browser to a zone such as `Asia/Tokyo`; "" is that of this machine."""
+        self._ask("Emulation.setTimezoneOverride", timezoneId=name)
+
     def cpu_seconds(self) -> float:
         """Return the CPU time that the page has used for scripts and layout."""
         metrics = self._ask("Performance.getMetrics")["metrics"]

@@ -7,12 +7,15 @@ import re
 import socket
 import subprocess
 import sys
+import time
 from collections.abc import Iterator
+from datetime import UTC, datetime
 from pathlib import Path
 
 import pytest
 from msgspec.structs import asdict
 
+from engine.lib.clock import SECOND_NS
 from replay.explain.failures.host import failures
 from replay.log.groups import Group, GroupKind
 from replay.report.actors import ENGINE, PageActor, Party
@@ -244,6 +247,36 @@ def test_the_length_of_a_restart_loop_includes_its_last_wait(tmp_path: Path, bro
     browser.open(f"{page_of(incident, tmp_path / 'loop.html')}#/containers/{incident.ids['web']}")
     for place in ("#facts", "#failures"):
         assert "It was restarted 11 times in 2 minutes 42 seconds" in browser.text(place)
+
+
+@pytest.fixture
+def distant_zones(browser: Browser) -> Iterator[None]:
+    """The host is in central Europe, by a rule that has no name, and the browser in Japan."""
+    with pytest.MonkeyPatch.context() as environment:
+        environment.setenv("TZ", "CET-1CEST,M3.5.0,M10.5.0/3")
+        time.tzset()
+        browser.set_time_zone("Asia/Tokyo")
+        yield
+    time.tzset()
+    browser.set_time_zone("")
+
+
+@pytest.mark.slow
+@needs_browser
+@pytest.mark.usefixtures("distant_zones")
+def test_all_times_are_in_the_zone_of_the_sentences(tmp_path: Path, browser: Browser) -> None:
+    incident = Incident()
+    summer_begins = datetime(2027, 3, 28, 1, tzinfo=UTC).timestamp()
+    incident.run("early")
+    incident.run("late")
+    incident.wait(summer_begins - 1 - incident.now // SECOND_NS)
+    incident.exit(1, "early")
+    incident.wait(1)
+    incident.exit(1, "late")
+    browser.open(f"{page_of(incident, tmp_path / 'zones.html')}#/failures", width=390)
+    assert re.search("28 Mar 03:00:00 .* late failed at 03:00:00 CEST", browser.text("#failures li:first-child"))
+    assert re.search("28 Mar 01:59:59 .* early failed at 01:59:59 CET", browser.text("#failures li:last-child"))
+    assert browser.text("#zone") in ("Times in CET", "Times in CEST")
 
 
 def test_a_partial_report_begins_with_the_earlier_state(replay: Replay) -> None:
