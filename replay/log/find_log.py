@@ -4,7 +4,8 @@ import http.client
 import json
 import os
 import socket
-from contextlib import suppress
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import override
 
@@ -56,7 +57,16 @@ def socket_of(log: Path) -> str:
 
 
 def request_engine(path: str, target: str, timeout_s: float, method: str = "GET", *, client: str = "") -> bytes:
-    """Send a request to an engine, and return the response's body.
+    """Like `engine_response`, but return the body, of which at most `LENGTH_MAX` bytes are read."""
+    with engine_response(path, target, timeout_s, method, client=client) as response:
+        return response.read(LENGTH_MAX)
+
+
+@contextmanager
+def engine_response(
+    path: str, target: str, timeout_s: float, method: str = "GET", *, client: str = ""
+) -> Iterator[http.client.HTTPResponse]:
+    """Send a request to an engine, and yield the response, whose body has not been read.
 
     Args:
         path: The engine's unix socket.
@@ -75,12 +85,12 @@ def request_engine(path: str, target: str, timeout_s: float, method: str = "GET"
         headers = {"X-Forwarded-For": client, "User-Agent": CONSOLE_AGENT} if client else {}
         connection.request(method, target, headers=headers)
         response = connection.getresponse()
-        body = response.read(LENGTH_MAX)
         if response.status < 400:
-            return body
+            yield response
+            return
         message = f"the engine answered {response.status}"
         with suppress(ValueError, LookupError, TypeError):
-            message = json.loads(body)["message"]
+            message = json.loads(response.read(LENGTH_MAX))["message"]
         raise HttpStatusError(response.status, message)
     except OSError as error:
         raise ConnectionError(f"the engine does not answer ({error.strerror or error})") from error

@@ -18,11 +18,11 @@ import msgspec
 
 from replay.log.find_log import HttpStatusError, request_engine
 from replay.report.disk_usage import disk_usage
-from replay.report.output_lines import OutputLine, displayed, parse_logs
+from replay.report.output_lines import displayed
+from replay.report.output_search import ContainerOutput, Excerpt
 
 INTERVAL_S = 5.0
 SAMPLES_MAX = 120
-LINES = 1000
 SILENCE_MAX_S = 3 * INTERVAL_S
 """After this time without an answer, including the pause between polls, the page says that the engine is offline."""
 READ_TIMEOUT_S = 30.0
@@ -187,11 +187,15 @@ class ContainerMonitor:
             used = memory["usage"] - memory["stats"].get("inactive_file", 0)  # as in `docker stats`
             samples.append(_Sample(time.monotonic_ns(), stats["cpu_stats"]["cpu_usage"]["total_usage"], used))
 
-    def output(self, container_id: str) -> list[OutputLine]:
-        """Return a container's last lines of output. Raises LookupError if the last poll did not list the container."""
+    def output(self, container_id: str, text: str) -> Excerpt:
+        """Return a container's last lines of output that contain `text`.
+
+        Raises LookupError if the last poll did not list the container.
+        """
         if container_id not in self._samples:
             raise LookupError("no such container")
-        path = f"/containers/{container_id}"
-        body = request_engine(self._socket, f"{path}/logs?stdout=1&stderr=1&timestamps=1&tail={LINES}", READ_TIMEOUT_S)
-        tty = json.loads(request_engine(self._socket, f"{path}/json", READ_TIMEOUT_S))["Config"]["Tty"]
-        return list(deque(parse_logs(body, tty=tty), maxlen=LINES))
+        config = json.loads(request_engine(self._socket, f"/containers/{container_id}/json", READ_TIMEOUT_S))["Config"]
+        output = ContainerOutput(
+            socket=self._socket, timeout_s=READ_TIMEOUT_S, container_id=container_id, has_tty=config["Tty"]
+        )
+        return output.search(text)

@@ -280,7 +280,7 @@ class _Handler(BaseHTTPRequestHandler):
             case "GET", "present":
                 return (200, JSON, msgspec.json.encode(monitor.containers)) if monitor else (204, JSON, b"")
             case "GET", "output" if monitor:
-                return 200, JSON, msgspec.json.encode(monitor.output(subject))
+                return 200, JSON, msgspec.json.encode(monitor.output(subject, query.get("search", "")))
             case "GET", "undo" if monitor:
                 return 200, JSON, _shown(monitor.listing("/undo"))
             case "GET", "upgrades" if monitor:

@@ -11,6 +11,7 @@ import httpx
 import pytest
 
 from replay.report.container_monitor import READ_TIMEOUT_S
+from replay.report.output_search import SEARCHED_LINES_MAX, ContainerOutput
 from tests.deadlines import DEADLINE_S
 from tests.support.clients.browser import CHROMIUM, Browser
 from tests.support.clients.cli_plugins import install_cli_plugins
@@ -97,6 +98,64 @@ def test_the_page_shows_running_containers_only_with_the_password(engine: Engine
             assert browser.run(f"fetch('{path}').then((answer) => answer.status)") == status
         assert browser.run("document.querySelectorAll('#actions button').length") == 0
         assert browser.run(f"fetch('pause?id={web}', {{method: 'POST'}}).then((answer) => answer.status)") == 403
+
+
+@pytest.mark.parametrize("tty", ["--tty=false", "--tty=true"])
+def test_a_search_finds_old_lines_and_follows_new_ones(engine: Engine, browser: Browser, tty: str) -> None:
+    script = "echo 'old <b>Needle&</b>'; seq 24999; exec sleep 1000"
+    chatty = engine.out("run", "-d", tty, "busybox", "sh", "-c", script)
+    engine.wait_for(lambda: "24999" in engine.out("logs", "--tail=1", chatty))
+    with serving(engine) as url:
+        browser.open(f"{url}#/containers/{chatty}", width=PHONE)
+        wait_for_text(engine, browser, "#output-note", "^The last 1,000 lines$")
+        browser.click("#output-times")
+        browser.click("#output-search")
+        browser.type("needle&")
+        wait_for_text(engine, browser, "#output-note", "^1 of 25,000 lines$")
+        assert browser.text("#output") == "old <b>Needle&</b>"
+
+        engine.cli("exec", chatty, "sh", "-c", "echo 'new needle&' > /proc/1/fd/1")
+        wait_for_text(engine, browser, "#output-note", "^2 of 25,001 lines$")
+        engine.cli("exec", chatty, "sh", "-c", "(echo 'fast needle&'; seq 4998; echo end) > /proc/1/fd/1")
+        wait_for_text(engine, browser, "#output-note", "Press Enter|^3 of 30,001 lines$")
+        engine.wait_for(lambda: "end" in engine.out("logs", "--tail=1", chatty))
+        browser.press("Enter")
+        wait_for_text(engine, browser, "#output-note", "^3 of 30,001 lines$")
+
+        browser.press("Backspace", len("needle&"))
+        browser.type("1")
+        wait_for_text(engine, browser, "#output-note", "of the last 10,000 lines. Only the last 1,000 lines that match")
+
+
+def test_a_search_says_that_it_has_reached_its_limit(engine: Engine, browser: Browser) -> None:
+    script = f"echo needle; seq {SEARCHED_LINES_MAX}; echo newest needle"
+    chatty = engine.out("run", "-d", "--log-opt=max-size=200m", "busybox", "sh", "-c", script)
+    engine.cli("wait", chatty)
+    with serving(engine) as url:
+        browser.open(f"{url}#/containers/{chatty}", width=PHONE)
+        browser.click("#output-times")
+        browser.click("#output-search")
+        browser.type("needle")
+        wait_for_text(engine, browser, "#output-note", r"^1 of the last [\d,]+ lines. The search has reached its limit")
+        assert browser.text("#output") == "newest needle"
+    output = ContainerOutput(socket=str(engine.socket), timeout_s=DEADLINE_S, container_id=chatty, has_tty=False)
+    for excerpt, searched in (
+        (output.search("needle", seconds_max=0), 1000),
+        (output.search("needle", lines_max=2500), 2500),
+    ):
+        assert (excerpt.matches, excerpt.searched, excerpt.is_whole) == (1, searched, False)
+
+
+def test_a_search_goes_on_before_the_long_lines_of_a_terminal(engine: Engine, browser: Browser) -> None:
+    script = "echo needle; for line in $(seq 600); do printf '%20000s\\n' $line; done"
+    wide = engine.out("run", "-dt", "busybox", "sh", "-c", script)
+    engine.cli("wait", wide)
+    with serving(engine) as url:
+        browser.open(f"{url}#/containers/{wide}", width=PHONE)
+        wait_for_text(engine, browser, "#output-note", "^The last")
+        browser.click("#output-search")
+        browser.type("needle")
+        wait_for_text(engine, browser, "#output-note", "^1 of 601 lines$")
 
 
 def test_the_page_shows_an_open_error_and_the_output_of_a_failed_health_check(engine: Engine, browser: Browser) -> None:
