@@ -147,11 +147,16 @@ const showDetails = (() => {
   $("output-times").oninput = (event) => output.classList.toggle("without-times", !event.target.checked);
   $("close").onclick = () => dialog.close();
   dialog.onmousedown = (event) => { if (event.target === dialog) dialog.close(); }; // on the backdrop
-  dialog.onclose = () => { if (!dialog.open && location.hash === `#/containers/${id}`) history.replaceState(null, "", "#/containers"); };
+  dialog.onclose = () => {
+    if (dialog.open) return;
+    errors.delete(id);
+    if (location.hash === `#/containers/${id}`) history.replaceState(null, "", "#/containers");
+  };
   page.onChange(draw);
 
   return (containerId) => {
     if (!containerId) { dialog.close(); return; }
+    if (dialog.open && id !== containerId) errors.delete(id);
     id = containerId; tail = found = null; outputError = ""; $("output-search").value = "";
     if (!dialog.open) dialog.showModal();
     draw();

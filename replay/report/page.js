@@ -13,6 +13,7 @@ const page = (() => {
     // Adds a tab for the <section> with this id, whose address is #/ID or #/ID/ARGUMENT.
     //   update()         draws it, at the start and whenever page.data has changed (optional)
     //   show(argument)   is called when the user goes to it (optional)
+    //   hide()           is called when the user goes to another section (optional)
     //   badge()          returns the number beside its title (optional)
     addSection(section) {
       section.tab = $("tabs").appendChild(el("a", { href: `#/${section.id}` }, section.title, el("span.badge", { hidden: true })));
@@ -81,7 +82,7 @@ const page = (() => {
       $(other.id).classList.toggle("current", other === section);
       other.tab.ariaCurrent = other === section ? "page" : null;
     }
-    if (section !== current) { $("details").close(); scrollTo(0, 0); }
+    if (section !== current) { current?.hide?.(); $("details").close(); scrollTo(0, 0); }
     current = section;
     section.show?.(argument);
   }

@@ -56,5 +56,5 @@
   }
 
   $("removed-search").oninput = draw;
-  page.addEngineSection({ id: "removed", title: "Removed", show: refresh, refresh });
+  page.addEngineSection({ id: "removed", title: "Removed", show: refresh, hide: () => fill($("undo-outcome")), refresh });
 })();

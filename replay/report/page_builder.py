@@ -26,6 +26,7 @@ from replay.report.actors import PageActor
 from replay.report.cards import CardBuilder
 from replay.report.output_lines import displayed
 from replay.report.page_data import FailureEntry, Lane, LaneBuilder, Mark, PageData
+from replay.report.rollbacks import RollbackTracker
 
 OUTPUT_LINES = 5
 
@@ -44,6 +45,7 @@ class _LogProgress:
         self.engine_state = living_at(source.reader, EVERY_DECIDER, after)
         self.lane_builder = LaneBuilder(self.engine_state)
         self.card_builder = CardBuilder(source.name)
+        self.rollback_tracker = RollbackTracker(self.engine_state.living("upgrade"))
         self.position = after
         self.events: deque[Recorded] = deque(maxlen=events_max or None)
         self.failures: tuple[FailureEntry, ...] = ()
@@ -129,6 +131,7 @@ class PageBuilder:
             log = self._logs[source.name]
             events = list(source.reader.events(after=log.position, upto=upto[source.name] if upto else None))
             log.lane_builder.add_events(events)
+            log.rollback_tracker.add_events(events)
             if log.name:
                 new_marks.append(zip(repeat(log), self._adopt(log, log.lane_builder.page_data(after=log.position))))
             if events:
@@ -160,9 +163,10 @@ class PageBuilder:
         """
         cards = tuple(card for log in self._logs.values() for card in log.card_builder.cards)
         errors = tuple(error for log in self._logs.values() for error in log.errors)
+        rollbacks = next(iter(self._logs.values())).rollback_tracker.entries
         if only_log := self._logs.get(""):
             page_data = only_log.lane_builder.page_data(after=after, events_max=events_max)
-            return replace(page_data, failures=only_log.failures, cards=cards, errors=errors)
+            return replace(page_data, failures=only_log.failures, cards=cards, errors=errors, rollbacks=rollbacks)
         groups = {lane.node: lane.group for lane in self._lanes if lane.node}
         lanes = list(self._lanes)
         failures = []
@@ -183,4 +187,5 @@ class PageBuilder:
             failures=tuple(sorted(failures, key=lambda failure: -failure.time_ms)),
             cards=cards,
             errors=errors,
+            rollbacks=rollbacks,
         )

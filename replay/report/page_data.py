@@ -40,6 +40,7 @@ from replay.output.swarm_event_sentences import BOOKKEEPING, image_of, with_node
 from replay.output.to_plain import with_short_ids
 from replay.report.actors import PageActor, page_actor
 from replay.report.cards import Card
+from replay.report.rollbacks import RollbackEntry
 
 LANES = (
     "container",
@@ -153,6 +154,7 @@ class PageData(msgspec.Struct, frozen=True, kw_only=True):
         failures: The failures, newest first.
         cards: The containers that exist at `head`.
         errors: A description of each problem (condition) with the severity `error` that the engine had at `head`.
+        rollbacks: The rollbacks in the first log, whose engine `replay serve` asks for the upgrades.
         generation: Under `replay serve`, it changes when the server has dropped old events and numbered the rows anew.
     """
 
@@ -165,6 +167,7 @@ class PageData(msgspec.Struct, frozen=True, kw_only=True):
     failures: tuple[FailureEntry, ...] = ()
     cards: tuple[Card, ...] = ()
     errors: tuple[str, ...] = ()
+    rollbacks: tuple[RollbackEntry, ...] = ()
     generation: int = 0
 
 

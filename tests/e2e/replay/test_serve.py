@@ -1,5 +1,6 @@
 """`replay serve` beside a running engine, in a browser."""
 
+import json
 import re
 import signal
 import ssl
@@ -10,6 +11,7 @@ from pathlib import Path
 import httpx
 import pytest
 
+from engine.aggregates.values.upgrade import ExitCode
 from replay.report.container_monitor import READ_TIMEOUT_S
 from replay.report.output_search import SEARCHED_LINES_MAX, ContainerOutput
 from tests.deadlines import DEADLINE_S
@@ -362,6 +364,76 @@ def test_the_upgrades_are_listed_and_a_rollback_asks_first(browser: Browser, tmp
             wait_for_text(engine, browser, "#rollback-outcome", "forum was rolled back to before upgrade 1.*@rollback-")
             assert running() == (first, ["1"])
         assert "in the console, from 127.0.0.1" in " ".join(engine.replay("why", "forum").stdout.split())
+
+
+def test_upgrades_shows_failed_upgrades_and_running_rollbacks_and_keeps_notices_with_their_project(
+    browser: Browser, tmp_path: Path
+) -> None:
+    def release(project: str, script: str, *command: str) -> int:
+        file = tmp_path / f"{project}.yaml"
+        service = {"image": "busybox", "pull_policy": "never", "init": True, "command": ["sh", "-c", script]}
+        service["stop_grace_period"] = "2m"
+        file.write_text(json.dumps({"name": project, "services": {"app": service}}))
+        arguments = ("compose", f"--file={file}", *command) if command else ("upgrade", f"--file={file}")
+        return engine.cli(*arguments, check=False).returncode
+
+    def go_to(project: str, pattern: str) -> None:
+        browser.click(f"#projects [href='#/upgrades/{project}']")
+        wait_for_text(engine, browser, "#upgrade-list", pattern)
+
+    with running_engine("--upgrade-observation=1") as engine:
+        install_plugin(engine)
+        install_cli_plugins(engine)
+        for project in ("blog", "shop"):
+            assert release(project, "exec sleep 1000", "up", "-d") == 0
+        assert release("blog", "exit 7") == ExitCode.ROLLED_BACK
+        # This version ends only when the test lets it, so a rollback lasts until then.
+        slow_stop = "trap 'until [ -e /go ]; do sleep 0.1; done; exit 0' TERM; sleep 1000 & wait"
+        assert release("shop", slow_stop) == 0
+        with serving(engine, "--control") as url:
+            browser.open(f"{url}#/upgrades", width=PHONE)
+            failed = r"Upgrade 1 Failed and rolled back .* app: new settings Cause app .*7.* Rollback Finished on"
+            wait_for_text(engine, browser, "#upgrade-list", failed)
+            assert browser.run("document.querySelectorAll('#upgrade-list button').length") == 0
+            assert browser.text("#no-upgrades") == ""
+
+            go_to("shop", "Upgrade 1 Kept")
+            browser.click("#upgrade-list button")
+            click_when_there(engine, browser, "#plan[open] [value=yes]")
+            running = r"Upgrade 1 Rolling back .* In progress, without the data. Requested by .*in the console"
+            wait_for_text(engine, browser, "#upgrade-list", running)
+            assert browser.run("document.querySelectorAll('#upgrade-list button').length") == 0
+            go_to("blog", failed)
+            assert (browser.text("#rollback-outcome"), browser.text("#projects")) == ("", "blog shop rolling back")
+            engine.cli("exec", "shop-app-1", "touch", "/go", check=False)
+            wait_for_text(engine, browser, "#projects", "^blog shop$")
+            assert browser.text("#rollback-outcome") == ""
+
+            go_to("shop", "Upgrade 1 Taken back .* Finished on")
+            wait_for_text(engine, browser, "#rollback-outcome", "shop was rolled back")
+            go_to("blog", failed)
+            go_to("shop", "Taken back")
+            assert browser.text("#rollback-outcome") == ""
+
+
+def test_notices_end_when_their_place_is_left(engine: Engine, browser: Browser) -> None:
+    broken = engine.out("create", "--name=broken", "busybox", "/missing")
+    for command in ("create", "rm"):
+        engine.cli("volume", command, "orders")
+    with serving(engine, "--control") as url:
+        browser.open(f"{url}#/removed", width=PHONE)
+        click_when_there(engine, browser, "[aria-label='undo the removal of orders']")
+        wait_for_text(engine, browser, "#undo-outcome", "Restored")
+        browser.click("#tabs [href='#/containers']")
+        browser.click(f".card[href$='{broken}']")
+        click_when_there(engine, browser, "[aria-label='start broken']")
+        wait_for_text(engine, browser, "#outcome", "Cannot start it")
+        browser.click("#close")
+        browser.click(f".card[href$='{broken}']")
+        assert browser.text("#outcome") == ""
+        browser.click("#close")
+        browser.click("#tabs [href='#/removed']")
+        assert browser.text("#undo-outcome") == ""
 
 
 def test_the_disk_view_shows_what_uses_the_space(engine: Engine, browser: Browser) -> None:
