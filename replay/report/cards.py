@@ -38,6 +38,7 @@ class Card(msgspec.Struct, frozen=True, kw_only=True):
         since_ms: When it was last started or ended, or else created, in unix milliseconds.
         ports: The container's published ports, such as `8080 → 80`.
         explanation: The answer of `replay why`; "" for a container that runs well.
+        auto_remove: It was created with `--rm`, so a stop removes it.
     """
 
     id: str
@@ -52,6 +53,7 @@ class Card(msgspec.Struct, frozen=True, kw_only=True):
     since_ms: float
     ports: tuple[str, ...] = ()
     explanation: str = ""
+    auto_remove: bool = False
 
 
 class CardBuilder:
@@ -102,6 +104,7 @@ class CardBuilder:
             since_ms=max(state.created_at, state.started_at, state.finished_at) / 1e6,
             ports=tuple(dict.fromkeys(map(_port, sorted(state.ports)))),  # once for IPv4 and IPv6
             explanation=as_sentences(result.text) if result else "",
+            auto_remove=state.host.auto_remove,
         )
 
 

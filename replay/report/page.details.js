@@ -20,7 +20,8 @@ const showDetails = (() => {
       el("dl", {},
         fact("Health check", live?.probe_output ?? ""),
         fact("Started", card.explanation || !card.since_ms ? "" : dayAndClock(card.since_ms)), fact("Image", card.image),
-        fact(GROUP_KINDS[card.group?.kind], card.group?.name ?? ""), fact("Host", card.host), fact("Ports", portList(card)), fact("ID", id.slice(0, 12))),
+        fact(GROUP_KINDS[card.group?.kind], card.group?.name ?? ""), fact("Host", card.host), fact("Ports", portList(card)), fact("ID", id.slice(0, 12)),
+        fact("Removal", card.auto_remove ? "when it stops (--rm)" : "")),
     ]);
     $("its-history").href = `#/history/${id.slice(0, 12)}`;
     fillIfChanged($("usage"), live ?? null, () => [usage(live, "cpu"), usage(live, "memory")]);
@@ -38,8 +39,17 @@ const showDetails = (() => {
     fillIfChanged($("outcome"), [pending.get(id), errors.get(id)], () => (pending.has(id) ? `Waiting for the engine to ${pending.get(id)} it…` : errors.get(id)));
   }
 
+  // Returns what the user must confirm before an action that removes the container; "" for any other action.
+  function questionBefore(card, action) {
+    if (action === "stop" && card.auto_remove) {
+      return `Stop and remove ${card.name}? It was created with --rm, so a stop deletes it, with its files, its output and its anonymous volumes. The container cannot be restored.`;
+    }
+    return action === "remove" ? `Remove ${card.name}, with its files and its output? Its volumes stay.` : "";
+  }
+
   async function change(card, action) {
-    if (action === "remove" && !confirm(`Remove ${card.name}, with its files and its output? Its volumes stay.`)) return;
+    const question = questionBefore(card, action);
+    if (question && !confirm(question)) return;
     pending.set(card.id, action);
     errors.delete(card.id);
     draw();

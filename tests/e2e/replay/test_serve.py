@@ -200,6 +200,23 @@ def test_the_page_changes_containers_with_control(engine: Engine, browser: Brows
     assert "in the console, from 127.0.0.1" in " ".join(engine.replay("why", "shop").stdout.split())
 
 
+def test_a_stop_asks_first_if_it_removes_the_container(engine: Engine, browser: Browser) -> None:
+    job = engine.out("run", "-d", "--rm", "--name=job", "--stop-timeout=0", "busybox", "sleep", "1000")
+    with serving(engine, "--control") as url:
+        browser.open(f"{url}#/containers/{job}", width=PHONE)
+        browser.run("window.asked = []; window.confirm = (question) => (asked.push(question), false)")
+        click_when_there(engine, browser, "[aria-label='stop job']:enabled")
+        (question,) = browser.run("asked")
+        assert question.startswith("Stop and remove job? It was created with --rm")
+        for action in ("restart", "pause", "unpause"):
+            click_when_there(engine, browser, f"[aria-label='{action} job']:enabled")
+        assert len(browser.run("asked")) == 1
+        assert engine.request("GET", "/containers/job/json")[0] == 200
+        browser.run("window.confirm = () => true")
+        click_when_there(engine, browser, "[aria-label='stop job']:enabled")
+        engine.wait_for(lambda: engine.request("GET", "/containers/job/json")[0] == 404, DEADLINE_S)
+
+
 def test_the_page_undoes_a_removal_with_control(engine: Engine, browser: Browser) -> None:
     engine.post("/volumes/create", {"Name": "orders"})
     engine.request("DELETE", "/volumes/orders")
