@@ -51,6 +51,11 @@
     reconcile($("kinds"), KINDS.filter((kind) => picture.lanes.some((lane) => lane.kind === kind)), (kind) => kind, checkbox, () => {});
   }
 
+  function clearFilters() {
+    $("object").value = ""; $("actor").value = ""; $("only-removals").checked = false;
+    for (const box of document.querySelectorAll("#kinds input")) box.checked = true;
+  }
+
   let wanted = [];
   function filter() {
     const word = $("object").value.trim().toLowerCase(), party = $("actor").value, onlyRemovals = $("only-removals").checked;
@@ -149,8 +154,7 @@
     chosen = mark; now = mark.position;
     if (numberOf(mark) < 0) {
       // A filter hides the event. Links show it anyway.
-      $("object").value = ""; $("actor").value = ""; $("only-removals").checked = false;
-      for (const box of document.querySelectorAll("#kinds input")) box.checked = true;
+      clearFilters();
       filter();
     }
     update(); describe();
@@ -165,6 +169,7 @@
     if (location.hash.startsWith("#@")) {
       if (byPosition.has(+argument)) choose(byPosition.get(+argument));
     } else if (argument) {
+      clearFilters();
       $("object").value = argument;
       filter();
       move(shown.length - 1);
