@@ -85,7 +85,8 @@
 
   function aboutRollback({ status, by, with_data: withData, ended_ms: endedMs, error }) {
     const progress = status === "running" ? "In progress" : `${status === "done" ? "Finished" : "Failed"} on ${dayAndClock(endedMs)}`;
-    return `${progress}, ${withData ? "with" : "without"} the data.${by && ` Requested by ${by}.`}${error && ` ${error}.`}`;
+    const aboutData = { running: withData ? "The data is being restored too" : "No data is restored", done: withData ? "The data was restored too" : "No data was restored" };
+    return `${[progress, error, aboutData[status], by && `Requested by ${by}`].filter(Boolean).join(". ")}.`;
   }
 
   function entry(name, upgrade, canRollBack) {

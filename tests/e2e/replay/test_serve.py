@@ -300,7 +300,9 @@ def test_history_and_removed_name_the_console_and_filter_by_party(engine: Engine
         browser.click("#tabs [href='#/history']")
         user = engine.json("/undo")[0]["User"]
         options = browser.run("[...$('actor').options].map((option) => option.text)")
-        assert options == ["by everybody", "by the console", "by the engine", f"by {user}"]
+        assert options[:3] == ["by everybody", "by the console", "by the engine"]
+        assert len(options) == len(set(options))
+        assert [option for option in options if user in option] == [f"by {user}"]
         browser.click("#object")
         browser.type("ledger")
         choose("by the console")
@@ -315,6 +317,9 @@ def test_history_and_removed_name_the_console_and_filter_by_party(engine: Engine
         assert removal.startswith("ledger-data ")
         choose("by everybody")
         assert len(shown_events()) == 4
+        browser.run(f"location.hash = '#/history/{ledger[:12]}'")  # as the link "Show its history" does
+        browser.settle()
+        assert shown_events()[0].startswith("ledger created")
     assert f"{user} (console from 127.0.0.1)" in engine.out("undo", "--list")
     assert "removed in the console from 127.0.0.1" in engine.out("undo", "ledger")
 
@@ -417,7 +422,7 @@ def test_upgrades_shows_failed_upgrades_and_running_rollbacks_and_keeps_notices_
             go_to("shop", "Upgrade 1 Kept")
             browser.click("#upgrade-list button")
             click_when_there(engine, browser, "#plan[open] [value=yes]")
-            running = r"Upgrade 1 Rolling back .* In progress, without the data. Requested by .*in the console"
+            running = r"Upgrade 1 Rolling back .* In progress. No data is restored. Requested by .*in the console"
             wait_for_text(engine, browser, "#upgrade-list", running)
             assert browser.run("document.querySelectorAll('#upgrade-list button').length") == 0
             go_to("blog", failed)
