@@ -4,7 +4,7 @@ site_dir: build/site
 strict: true
 exclude_docs: man/
 use_directory_urls: false  # so that build/site/index.html works without a server
-not_in_nav: internals/decisions/0*.md  # their index lists them
+not_in_nav: internals/  # for contributors; internals/index.md lists these pages
 hooks: [scripts/reference/site_hooks.py]
 extra_css: [site.css]
 
@@ -85,6 +85,7 @@ nav:
           - guides/rootless.md
       - Use several hosts:
           - guides/swarm.md
+          - guides/swarm-practice.md
           - guides/swarm-in-trouble.md
           - guides/kubernetes.md
           - guides/nomad.md
@@ -95,92 +96,20 @@ nav:
       - Reliability: reliability.md
       - Performance: performance.md
   - Reference:
-      - reference/ishmaeld.md
-      - reference/replay.md
-      - reference/config.md
       - reference/upgrades.md
       - reference/project-data.md
-      - reference/undo.md
-      - reference/snapshots.md
-      - reference/backups.md
-      - reference/log-backups.md
-      - reference/log-drivers.md
-      - reference/diagnosis.md
-      - reference/console.md
-      - reference/resource-usage.md
-      - reference/auditing.md
-      - reference/devices.md
-      - reference/plugins.md
-      - reference/untrusted-code.md
-      - reference/sandboxes.md
-      - reference/egress.md
-      - reference/ids.md
-      - reference/sockets.md
-      - reference/signed-images.md
-      - reference/access.md
-      - reference/rootless.md
-      - reference/restarts.md
-      - reference/networking.md
-      - reference/registries.md
-      - reference/disk-space.md
-      - reference/other-disks.md
-      - reference/monitoring.md
-      - reference/engine-upgrades.md
-      - reference/builds.md
-      - reference/swarm.md
-      - reference/swarm-practice.md
-      - reference/orchestrators.md
       - reference/api-extensions.md
       - reference/limits.md
-      - reference/differences.md
       - reference/supported.md
       - reference/known-issues.md
-      - reference/advisories.md
-      - reference/older-versions.md
       - reference/stability.md
+      - reference/glossary.md
+  - Appendix:
+      - reference/config.md
+      - reference/ishmaeld.md
+      - reference/replay.md
+      - reference/differences.md
+      - reference/actions.md
       - reference/events.md
       - reference/event-values.md
-      - reference/actions.md
       - reference/lifecycles.md
-      - reference/glossary.md
-  - Internals:
-      - internals/index.md
-      - internals/design/architecture.md
-      - internals/tutorial.md
-      - Decisions: internals/decisions/index.md
-      - internals/releasing.md
-      - internals/publishing.md
-      - Core:
-          - internals/design/log.md
-          - internals/design/api.md
-          - internals/design/recovery.md
-          - internals/design/migration.md
-          - internals/design/replay.md
-          - internals/design/simulation.md
-      - Containers:
-          - internals/design/container.md
-          - internals/design/runtime.md
-          - internals/design/streams.md
-          - internals/design/logging.md
-          - internals/design/restart.md
-      - Images and networks:
-          - internals/design/images.md
-          - internals/design/storage.md
-          - internals/design/undo.md
-          - internals/design/upgrades.md
-          - internals/design/disk.md
-          - internals/design/build.md
-          - internals/design/network.md
-          - internals/design/egress.md
-          - internals/design/plugins.md
-      - Security:
-          - internals/design/security.md
-          - internals/design/sandbox.md
-          - internals/design/access.md
-          - internals/design/rootless.md
-      - Swarm:
-          - internals/design/cluster.md
-          - internals/design/cluster-log.md
-          - internals/design/services.md
-          - internals/design/overlay.md
-          - internals/design/cluster-volumes.md

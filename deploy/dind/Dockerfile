@@ -1,4 +1,4 @@
-# An image that takes the place of docker:dind (docs/reference/sandboxes.md). In the root of the repository:
+# An image that takes the place of docker:dind (docs/guides/sandboxes.md). In the root of the repository:
 #   make package
 #   scripts/fetch-clients.sh
 #   docker build -t ishmael:dind --build-context dist=dist --build-context clients=build/clients/bin deploy/dind

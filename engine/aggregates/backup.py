@@ -1,7 +1,7 @@
 """The backup status of one project.
 
 The engine records the result of the last backup, the expected time between backups, and any unfinished restore. The
-backups themselves are in a restic repository, which only the client knows. See docs/reference/backups.md.
+backups themselves are in a restic repository, which only the client knows. See docs/guides/project-backups.md.
 """
 
 from collections.abc import Mapping

@@ -54,7 +54,7 @@ class Backends:
         recent_health: Returns the last probes of a container, including those that changed nothing.
         builder: None in a read-only engine.
         plugins: None in a read-only engine.
-        conditions: Returns what is wrong now (docs/reference/monitoring.md).
+        conditions: Returns what is wrong now (docs/guides/monitor.md).
         undo_warnings: Returns sentences about volumes that a removal would not keep.
     """
 

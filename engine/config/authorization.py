@@ -1,6 +1,6 @@
 """The rules of the built-in authorization, as in daemon.json, and their decision. Pure.
 
-See docs/reference/access.md.
+See docs/guides/access.md.
 """
 
 from collections.abc import Iterable, Sequence

@@ -1,6 +1,6 @@
 """The key `image-policy` of daemon.json, and which of its rules applies to a name. Pure.
 
-See docs/reference/signed-images.md.
+See docs/guides/signed-images.md.
 """
 
 import ipaddress

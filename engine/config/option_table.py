@@ -278,7 +278,7 @@ OPTIONS: tuple[Option, ...] = (
     _option(
         "builder", Kind.BUILDER, "entitlements, egress list and limits of builds, and their cache", in_file_only=True
     ),
-    _option("undo", Kind.UNDO, "how long removed objects are kept; see docs/reference/undo.md", in_file_only=True),
+    _option("undo", Kind.UNDO, "how long removed objects are kept; see docs/guides/undo.md", in_file_only=True),
     _accept("containerd", Kind.TEXT, "containers run without containerd"),
     _accept("containerd-namespace", Kind.TEXT, "containers run without containerd"),
     _accept("containerd-plugins-namespace", Kind.TEXT, "containers run without containerd"),

@@ -1,4 +1,4 @@
-"""The key `sockets` of daemon.json: further unix sockets with few rights. See docs/reference/sockets.md."""
+"""The key `sockets` of daemon.json: further unix sockets with few rights. See docs/guides/sockets.md."""
 
 import os
 from typing import Annotated

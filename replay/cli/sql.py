@@ -1,4 +1,4 @@
-"""The command `sql`: one query on the tables of docs/reference/auditing.md."""
+"""The command `sql`: one query on the tables of docs/guides/auditing.md."""
 
 import math
 import textwrap

@@ -1,1 +1,1 @@
-"""The log as plain SQL tables, for `replay sql` and `replay export --sqlite` (docs/reference/auditing.md)."""
+"""The log as plain SQL tables, for `replay sql` and `replay export --sqlite` (docs/guides/auditing.md)."""

@@ -1,4 +1,4 @@
-"""The tables of docs/reference/auditing.md. Each class is a row, and its fields are the columns.
+"""The tables of docs/guides/auditing.md. Each class is a row, and its fields are the columns.
 
 Times are UTC in SQLite's format. Lists and dictionaries are stored as JSON.
 """

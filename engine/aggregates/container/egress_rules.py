@@ -1,4 +1,4 @@
-"""Refuses containers whose allow-list for outgoing traffic could not be enforced (docs/reference/egress.md)."""
+"""Refuses containers whose allow-list for outgoing traffic could not be enforced (docs/guides/egress.md)."""
 
 from collections.abc import Callable, Iterator
 

@@ -1,4 +1,4 @@
-"""Checks whether a container can have `userns=auto` or id-mapped bind mounts (docs/reference/ids.md).
+"""Checks whether a container can have `userns=auto` or id-mapped bind mounts (docs/guides/ids.md).
 
 With `userns=auto`, a container gets a range of user and group ids that no other container has. The engine refuses these
 options if it cannot enforce them. It checks at the container's creation and again at each start, because the host or

@@ -1,7 +1,7 @@
 """The ranges of user and group ids that containers hold: one stream, so that no two containers have the same id.
 
 A container with `userns=auto` holds a range from its creation to its removal. Its layers and volumes do not depend on
-the range, so it can get another one whenever it does not run (docs/reference/ids.md).
+the range, so it can get another one whenever it does not run (docs/guides/ids.md).
 """
 
 from bisect import bisect_right

@@ -1,4 +1,4 @@
-"""Something that is wrong with an engine, its host or its swarm. See docs/reference/monitoring.md."""
+"""Something that is wrong with an engine, its host or its swarm. See docs/guides/monitor.md."""
 
 import datetime
 import enum
@@ -27,7 +27,7 @@ class Condition(msgspec.Struct, frozen=True, kw_only=True):
     control characters are escaped.
 
     Attributes:
-        kind: A word from the table in docs/reference/monitoring.md.
+        kind: A word from the table in docs/guides/monitor.md.
         subject: What it is about, such as a path, a container, a project or a node; or "".
         cause: What is wrong, as a sentence without its full stop.
         remedy: What to do, as full sentences.

@@ -91,7 +91,7 @@ GRAPH_CAPABILITIES = (
     "exec.meta.removemountstubs.recursive source.policy.session gc.freespacefilter cache.gha cache.s3 cache.azblob"
 ).split()
 """buildx drops a cache silently unless its type is named here. With `cache.azblob` it passes on the engine's
-refusal. `soruce` is BuildKit's spelling. docs/reference/builds.md lists the capabilities that are left out."""
+refusal. `soruce` is BuildKit's spelling. docs/internals/design/build.md lists the missing capabilities."""
 
 
 class BridgeDependencies(msgspec.Struct, frozen=True, kw_only=True):

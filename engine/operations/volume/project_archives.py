@@ -1,4 +1,4 @@
-"""Exports and imports the snapshots of a whole Compose project as one tar archive (docs/reference/snapshots.md).
+"""Exports and imports the snapshots of a whole Compose project as one tar archive (docs/guides/snapshots.md).
 
 The archive has `project.json`, the directories `volumes/NAME` and `folders/NUMBER`, and last the empty file `end`. Tar
 has no other way to tell a complete archive from one that was cut off between two files.

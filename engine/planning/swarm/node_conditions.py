@@ -1,6 +1,6 @@
 """Builds the warnings and errors ("conditions") that a swarm records about its nodes. Pure.
 
-See docs/reference/monitoring.md.
+See docs/guides/monitor.md.
 """
 
 from collections.abc import Iterable

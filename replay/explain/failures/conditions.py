@@ -1,6 +1,6 @@
 """Lists an engine's conditions as failures, for `replay why` and for the report.
 
-A condition is a problem that the engine reports while it lasts, such as a full disk (docs/reference/monitoring.md).
+A condition is a problem that the engine reports while it lasts, such as a full disk (docs/guides/monitor.md).
 """
 
 from collections.abc import Iterator

@@ -1,4 +1,4 @@
-"""Nodes find a blocked VXLAN port and too small an MTU between them (docs/reference/monitoring.md)."""
+"""Nodes find a blocked VXLAN port and too small an MTU between them (docs/guides/monitor.md)."""
 
 import pytest
 

@@ -1,4 +1,4 @@
-"""The texts that a person gets about updates (docs/reference/monitoring.md), with the current Compose."""
+"""The texts that a person gets about updates (docs/guides/monitor.md), with the current Compose."""
 
 import json
 import os

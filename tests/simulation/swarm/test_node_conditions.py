@@ -1,4 +1,4 @@
-"""What is wrong with a node that is ready reaches the managers (docs/reference/monitoring.md, "In a swarm")."""
+"""What is wrong with a node that is ready reaches the managers (docs/guides/monitor.md, "Monitor a swarm")."""
 
 import contextlib
 import io

@@ -1,4 +1,4 @@
-"""Managers report services that lack replicas, and paused updates (docs/reference/monitoring.md, "Services")."""
+"""Managers report services that lack replicas, and paused updates (docs/guides/monitor.md)."""
 
 import re
 

@@ -1,4 +1,4 @@
-"""Which conditions a webhook tells a person, and what it does if its receiver fails (docs/reference/monitoring.md)."""
+"""Which conditions a webhook tells a person, and what it does if its receiver fails (docs/guides/monitor.md)."""
 
 from collections.abc import Awaitable, Callable
 from pathlib import Path

@@ -1,6 +1,6 @@
 """Allow-lists for outgoing traffic (`--security-opt egress=...`), and the counts of what was tried. Pure.
 
-docs/reference/egress.md describes the syntax.
+docs/guides/egress.md describes the syntax.
 """
 
 import enum

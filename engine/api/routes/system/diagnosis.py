@@ -50,7 +50,7 @@ def blueprint(store: StateStore, settings: LiveSettings, conditions: Callable[[]
 
 
 def health(conditions: Sequence[Condition]) -> Response:
-    """Return the conditions (docs/reference/monitoring.md), with the status 503 if one of them is an error."""
+    """Return the conditions (docs/guides/monitor.md), with the status 503 if one of them is an error."""
     problems = [condition.cause for condition in conditions if condition.severity is Severity.ERROR]
     documents = [
         {

@@ -1,1 +1,1 @@
-"""`docker backup`: saves a Compose project with restic, and restores it (docs/reference/backups.md)."""
+"""`docker backup`: saves a Compose project with restic, and restores it (docs/guides/project-backups.md)."""

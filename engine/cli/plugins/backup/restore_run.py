@@ -1,4 +1,4 @@
-"""One run of `docker backup restore`, for one project or for all of a host (docs/reference/backups.md).
+"""One run of `docker backup restore`, for one project or for all of a host (docs/guides/project-backups.md).
 
 All that exists is examined before the first write, so the restore of one project never refuses that of another.
 """

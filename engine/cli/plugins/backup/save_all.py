@@ -1,4 +1,4 @@
-"""`docker backup --all`: saves every project, and the engine's configuration (docs/reference/backups.md)."""
+"""`docker backup --all`: saves every project, and the engine's configuration (docs/guides/project-backups.md)."""
 
 import os
 from collections.abc import Iterator, Mapping, Sequence

@@ -1,1 +1,1 @@
-"""The list of what is wrong with the engine and its host (docs/reference/monitoring.md)."""
+"""The list of what is wrong with the engine and its host (docs/guides/monitor.md)."""

@@ -1,6 +1,6 @@
 """Functions that each look for one kind of problem of the engine or its host, such as a full disk.
 
-Each returns the problems that it finds as `Condition` objects (docs/reference/monitoring.md).
+Each returns the problems that it finds as `Condition` objects (docs/guides/monitor.md).
 """
 
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping

@@ -2,7 +2,7 @@
 
 The list is in memory, because it must be available when the log cannot be written. To add a condition, write a check
 that returns it while it holds (checks.py), decide whether it `stops_containers`, and add a row to
-docs/reference/monitoring.md.
+docs/guides/monitor.md.
 """
 
 import contextlib

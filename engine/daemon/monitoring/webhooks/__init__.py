@@ -1,1 +1,1 @@
-"""Webhooks: they send the engine's events to programs, or texts to people (docs/reference/monitoring.md)."""
+"""Webhooks: they send the engine's events to programs, or texts to people (docs/guides/monitor.md)."""
