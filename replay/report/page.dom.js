@@ -48,15 +48,16 @@ function size(bytes) {
 const shortName = (name) => name.replace(/\b([0-9a-f]{12})[0-9a-f]{52}$/, "$1"); // of an anonymous volume
 const isPhone = () => matchMedia("(max-width: 700px)").matches;
 
-// All times are in the zone of `replay` (time_zone.py), and not in the browser's, because the sentences have times too.
+// Times are in the zone of `replay` (time_zone.py), and not in the browser's, because the sentences have times too.
 const ZONE_PERIODS = JSON.parse($("zone-periods").textContent);
 const periodAt = (ms) => ZONE_PERIODS.findLast((period) => period.since_ms <= ms) ?? ZONE_PERIODS[0];
 const zone = (ms) => periodAt(ms).name;
 
 // Formats a time: 17 Dec and 03:12:04.
 const MONTHS = "Jan Feb Mar Apr May Jun Jul Aug Sep Oct Nov Dec".split(" ");
-function moment(ms) {
-  const when = new Date(ms + periodAt(ms).offset_ms), two = (number) => String(number).padStart(2, "0");
+function moment(ms, offsetMs = periodAt(ms).offset_ms) {
+  const when = new Date(ms + offsetMs), two = (number) => String(number).padStart(2, "0");
   return { day: `${when.getUTCDate()} ${MONTHS[when.getUTCMonth()]}`, clock: [when.getUTCHours(), when.getUTCMinutes(), when.getUTCSeconds()].map(two).join(":"), year: when.getUTCFullYear() };
 }
 const dayAndClock = (ms) => `${moment(ms).day} ${moment(ms).clock}`;
+const utcDayAndClock = (ms) => `${moment(ms, 0).day} ${moment(ms, 0).clock} UTC`;

@@ -15,6 +15,7 @@ const page = (() => {
     //   show(argument)   is called when the user goes to it (optional)
     //   hide()           is called when the user goes to another section (optional)
     //   badge()          returns the number beside its title (optional)
+    //   zone             names the zone of its times, if that is not the zone of `replay` (optional)
     addSection(section) {
       section.tab = $("tabs").appendChild(el("a", { href: `#/${section.id}` }, section.title, el("span.badge", { hidden: true })));
       sections.push(section);
@@ -52,7 +53,7 @@ const page = (() => {
   function draw() {
     const { host, marks, cut } = page.data, end = marks.at(-1);
     $("host").textContent = host || "Replay";
-    $("zone").textContent = `Times in ${zone(!isServed && end ? end.time_ms : Date.now())}`;
+    drawZone();
     document.title = host ? `${host} · Replay` : "Replay";
     $("span").textContent = !end ? "No events." : `${counted(marks.length, "event")} from ${dayAndClock(marks[0].time_ms)} to ${dayAndClock(end.time_ms)}, `
       + `${moment(end.time_ms).year} (${zone(end.time_ms)}).${cut ? ` The page leaves out ${counted(cut, "older event")}.` : ""}`;
@@ -63,6 +64,11 @@ const page = (() => {
       Object.assign(section.tab.lastChild, { textContent: count, hidden: !count });
     }
     for (const listener of listeners) listener();
+  }
+
+  function drawZone() {
+    const end = page.data.marks.at(-1);
+    $("zone").textContent = `Times in ${current?.zone ?? zone(!isServed && end ? end.time_ms : Date.now())}`;
   }
 
   function drawConnection() {
@@ -84,6 +90,7 @@ const page = (() => {
     }
     if (section !== current) { current?.hide?.(); $("details").close(); scrollTo(0, 0); }
     current = section;
+    drawZone();
     section.show?.(argument);
   }
 

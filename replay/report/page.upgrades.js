@@ -1,4 +1,5 @@
 // The section "Upgrades": what `docker rollback --list` shows, for one project at a time, and its rollbacks.
+// Its times are in UTC, as those in the engine's stored messages and in the names of snapshots are.
 (() => {
   const TONES = { kept: "running", failed: "failed" };
   const ENDED = ["kept", "failed", "taken back"];
@@ -7,7 +8,7 @@
   let chosen = "", isShown = false, projects, answer = null;
 
   const data = (snapshot) => `${snapshot.Volume.startsWith("/") ? "folder" : "volume"} ${snapshot.Volume}`;
-  const takenAt = (snapshot) => dayAndClock(Date.parse(snapshot.TakenAt));
+  const takenAt = (snapshot) => utcDayAndClock(Date.parse(snapshot.TakenAt));
 
   const steps = (answer) => [
     el("ul", {}, answer.Actions.map((action) => el("li", {}, action)),
@@ -84,7 +85,7 @@
   }
 
   function aboutRollback({ status, by, with_data: withData, ended_ms: endedMs, error }) {
-    const progress = status === "running" ? "In progress" : `${status === "done" ? "Finished" : "Failed"} on ${dayAndClock(endedMs)}`;
+    const progress = status === "running" ? "In progress" : `${status === "done" ? "Finished" : "Failed"} on ${utcDayAndClock(endedMs)}`;
     const aboutData = { running: withData ? "The data is being restored too" : "No data is restored", done: withData ? "The data was restored too" : "No data was restored" };
     return `${[progress, error, aboutData[status], by && `Requested by ${by}`].filter(Boolean).join(". ")}.`;
   }
@@ -95,7 +96,7 @@
     const button = (text, withData) => el("button", { type: "button", ariaLabel: `${text} to before upgrade ${number}`, onclick: () => rollBack(name, number, withData) }, text);
     return [
       el(`header.${tone}`, {}, el("h3", {}, `Upgrade ${number}`), el("span.status", {}, el("b", {}, status)),
-        Target && el("span.badge", {}, "rollback target"), el("time", {}, dayAndClock(new Date(upgrade.BeganAt).getTime()))),
+        Target && el("span.badge", {}, "rollback target"), el("time", {}, utcDayAndClock(new Date(upgrade.BeganAt).getTime()))),
       el("dl", {}, fact("Changes", Object.entries(Changes).map(([service, change]) => `${service}: ${change}`)),
         isListed && fact("Data", Snapshots.length ? Snapshots.map((each) => `${data(each)}, as of ${takenAt(each)}`) : ["no snapshot"]),
         fact("Cause", rollbacks.map((rollback) => rollback.cause).filter(Boolean)), fact("Rollback", rollbacks.map(aboutRollback))),
@@ -145,6 +146,7 @@
   page.addEngineSection({
     id: "upgrades",
     title: "Upgrades",
+    zone: "UTC",
     show(name) { isShown = true; choose(name || chosen); refresh(); },
     hide() { isShown = false; choose(""); },
     refresh,

@@ -6,6 +6,7 @@ import signal
 import ssl
 import subprocess
 from collections.abc import Iterator
+from datetime import UTC, datetime
 from pathlib import Path
 
 import httpx
@@ -386,6 +387,36 @@ def test_the_upgrades_are_listed_and_a_rollback_asks_first(browser: Browser, tmp
             wait_for_text(engine, browser, "#rollback-outcome", "forum was rolled back to before upgrade 1.*@rollback-")
             assert running() == (first, ["1"])
         assert "in the console, from 127.0.0.1" in " ".join(engine.replay("why", "forum").stdout.split())
+
+
+def test_all_times_of_upgrades_are_in_utc_like_the_messages_of_the_engine(browser: Browser, tmp_path: Path) -> None:
+    file = tmp_path / "compose.yaml"
+
+    def clocks(selector: str) -> list[str]:
+        return re.findall(r"\d\d:\d\d:\d\d", browser.text(selector))
+
+    began = int(datetime.now(UTC).timestamp())
+    with running_engine("--upgrade-observation=1") as engine:
+        install_plugin(engine)
+        install_cli_plugins(engine)
+        file.write_text(FORUM.replace("VERSION", "1"))
+        engine.cli("compose", f"--file={file}", "up", "-d")
+        file.write_text(FORUM.replace("VERSION", "2"))
+        engine.cli("upgrade", f"--file={file}")
+        with serving(engine, "--control", time_zone="JST-9") as url:
+            browser.open(f"{url}#/upgrades/forum", width=PHONE)
+            click_when_there(engine, browser, "[aria-label='Roll back with data to before upgrade 1']:enabled")
+            wait_for_text(engine, browser, "#plan", r"with its state of \d+ \w+ [\d:]+ UTC")
+            shown = clocks("#plan") + clocks("#upgrade-list")
+            browser.click("#plan [value=yes]")
+            wait_for_text(engine, browser, "#rollback-outcome", "What was written between .* UTC")
+            wait_for_text(engine, browser, "#upgrade-list", r"Finished on \d+ \w+ [\d:]+ UTC")
+            seconds = range(began, int(datetime.now(UTC).timestamp()) + 1)
+            in_utc = {f"{datetime.fromtimestamp(second, UTC):%H:%M:%S}" for second in seconds}
+            assert {*shown, *clocks("#upgrades")} <= in_utc
+            assert browser.text("#zone") == "Times in UTC"
+            browser.click("#tabs [href='#/history']")
+            wait_for_text(engine, browser, "#zone", "^Times in JST$")
 
 
 def test_upgrades_shows_failed_upgrades_and_running_rollbacks_and_keeps_notices_with_their_project(
