@@ -20,7 +20,8 @@ def backups_of(stored: Sequence[Stored], project: str, host: str) -> list[Stored
     if not matching:
         raise CommandError(f"The repository has no backup of {name}{host and f' from {host}'}; {_LISTING}.")
     if not (current := [backup for backup in matching if not backup.is_legacy]):
-        advice = "The reference of `docker backup` says how to get its files with restic"
+        page = "guides/upgrade-the-engine.md#coming-from-a-version-before-08"
+        advice = f"The manual says how to get its files with restic, in {page}"
         raise CommandError(
             f"That backup of {name} was made by Ishmael 0.7, and this version cannot restore it. {advice}."
         )
