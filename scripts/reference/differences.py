@@ -18,7 +18,7 @@ def tables() -> str:
         "",
         "### Requests that only Docker accepts",
         "",
-        "The comparison with dockerd meets these cases of the rows above.",
+        "Docker accepts the requests below, and Ishmael refuses them. Each is a case of a difference listed above.",
         "",
         "| refused request | reason |",
         "|---|---|",
