@@ -53,17 +53,17 @@ GROUPS = (
         "They replace the images that others run. An import also fetches any URL that the host can reach.",
     ),
     ActionGroup(Risk.ROOT, "volume.create", "A volume that others will use can be any folder or device of the host."),
-    ActionGroup(
-        Risk.ROOT, "upgrade.rollback upgrade.run update.run", "They start earlier containers, also privileged ones."
-    ),
+    ActionGroup(Risk.ROOT, "upgrade.rollback upgrade.run update.run", "They can start privileged containers again."),
     ActionGroup(
         Risk.ROOT,
         "import.container import.image import.network import.progress import.status import.volume",
-        "They create any object, for `ishmaeld migrate`.",
+        "They are meant for `ishmaeld migrate`, and can create any container, volume, network or image.",
     ),
-    ActionGroup(Risk.ROOT, "snapshot.import", "Its files can become those of any volume."),
+    ActionGroup(Risk.ROOT, "snapshot.import", "An imported snapshot can replace the files of any volume."),
     ActionGroup(Risk.ROOT, "snapshot.restore", "It overwrites folders of the host that containers have mounted."),
-    ActionGroup(Risk.ROOT, "undo.restore", "It starts any removed container, and replaces objects by removed ones."),
+    ActionGroup(
+        Risk.ROOT, "undo.restore", "It can start any removed container, and replace existing objects with removed ones."
+    ),
     ActionGroup(Risk.ROOT, "network.create", "It changes the host's interfaces and routes."),
     ActionGroup(
         Risk.ROOT, "plugin.create plugin.pull plugin.upgrade plugin.set plugin.enable", "A plugin can be privileged."
@@ -81,11 +81,15 @@ GROUPS = (
         "They show environments, arguments and options.",
     ),
     ActionGroup(Risk.SECRETS, "container.top-options", "Options of `ps` show environments, also of other processes."),
-    ActionGroup(Risk.SECRETS, "container.logs service.logs task.logs system.why", "They show what programs print."),
+    ActionGroup(
+        Risk.SECRETS,
+        "container.logs service.logs task.logs system.why",
+        "The answer includes the output of containers.",
+    ),
     ActionGroup(
         Risk.SECRETS,
         "container.copy-from container.export snapshot.export config.inspect config.list",
-        "They show files.",
+        "The answer includes the contents of files.",
     ),
     ActionGroup(
         Risk.SECRETS,
@@ -96,11 +100,15 @@ GROUPS = (
     ActionGroup(
         Risk.SECRETS,
         "snapshot.create snapshot.diff backup.run backup.plan backup.check",
-        "They read the folders of containers as root.",
+        "They read the bind-mounted folders of containers as root.",
     ),
     ActionGroup(Risk.SECRETS, "network.connect", "An alias diverts the connections of other containers."),
-    ActionGroup(Risk.SECRETS, "container.set-egress", "It can open the host and its metadata service to a container."),
-    ActionGroup(Risk.SECRETS, "swarm.unlockkey debug.inspect", "They show a key, or the engine's internals."),
+    ActionGroup(
+        Risk.SECRETS,
+        "container.set-egress",
+        "It can allow a container to connect to the host and to the cloud's metadata service.",
+    ),
+    ActionGroup(Risk.SECRETS, "swarm.unlockkey debug.inspect", "The answer reveals a key, or the engine's internals."),
     ActionGroup(
         Risk.PLAIN,
         "container.list container.top container.changes container.stats container.wait container.checkpoints "
@@ -123,7 +131,7 @@ GROUPS = (
         "exec.kill drift.check upgrade.lock upgrade.heartbeat upgrade.plan upgrade.built "
         "upgrade.continue upgrade.report backup.report backup.restore backup.finish backup.start timer.report "
         "supervisor.replace swarm.leave swarm.unlock",
-        "They change or interrupt what others run.",
+        "They can change or interrupt the work of other clients.",
     ),
     DELETING,
 )

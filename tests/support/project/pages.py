@@ -6,13 +6,8 @@ from pathlib import Path
 
 ROOT = Path(__file__).parents[3]
 SOURCE_FOLDERS = ("benchmarks", "deploy", "docs", "engine", "replay", "scripts", "tests")
-SOURCE_PATH = re.compile(
-    rf"(?<![\w/.-])(?<![0-9a-f]{{9}}:)(?:{'|'.join(SOURCE_FOLDERS)})/(?!output\b)[\w./-]+(?![\w./*<-])"
-)
-"""A path from the repository's root, without wildcards.
-
-Left out are tests/output, which exists only after a run, and the `COMMIT:PATH` of `git show`.
-"""
+SOURCE_PATH = re.compile(rf"(?<![\w/.-])(?:{'|'.join(SOURCE_FOLDERS)})/(?!output\b)[\w./-]+(?![\w./*<-])")
+"""A path from the repository's root, without wildcards. Left out is tests/output, which exists only after a run."""
 
 
 def pages() -> Iterator[tuple[str, str]]:

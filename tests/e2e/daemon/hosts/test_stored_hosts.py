@@ -108,7 +108,7 @@ def test_a_stored_backup_of_a_host_is_restored(release: str) -> None:
 def test_the_recipe_of_the_guide_restores_a_backup_of_version_0_7() -> None:
     section = (DOCS / "guides/upgrade-the-engine.md").read_text().partition("a backup of version 0.7")[2]
     (recipe,) = re.findall(r"```text\n(.*?)```", section, re.DOTALL)
-    (dump_index,) = re.findall(r"The index, `(.*?)`", section)
+    (dump_index,) = re.findall(r"index, run `(.*?)`", section)
     with running_host(FOLDER / "0.7.0.backup.tar.xz") as host:
         assert "cannot restore it" in host.run("docker backup restore --yes wiki", 1)
         host.run("mkdir /srv/wiki")
