@@ -1,8 +1,7 @@
-"""The version of the engine, those of its stored data, and the versions of Docker and its API that it serves."""
+"""The version of the engine, those of its stored data, and the versions of Docker and its API that it serves.
 
-from functools import lru_cache
-
-from engine.lib.gocompat import regexp
+This module imports nothing, because the CLI's plugins need it for their metadata (cli/plugins/launch.py).
+"""
 
 ENGINE_VERSION = "0.8.0"
 """Also the version of the package: pyproject.toml reads it from here."""
@@ -20,18 +19,16 @@ ApiVersion = tuple[int, int]
 API_VERSION_MIN: ApiVersion = (1, 24)
 API_VERSION_MAX: ApiVersion = (1, 57)
 
-_API_VERSION = regexp.compile(r"([0-9]{1,9})\.([0-9]{1,9})")
-
 
 def format_api_version(version: ApiVersion) -> str:
     return f"{version[0]}.{version[1]}"
 
 
-@lru_cache(maxsize=16)  # Every request has one, and most have the same.
 def parse_api_version(text: str) -> ApiVersion | None:
     """Return (1, 53) for "1.53", and None if the text is not a version."""
-    match = _API_VERSION.fullmatch(text)
-    return (int(match[1]), int(match[2])) if match else None
+    major, _, minor = text.partition(".")
+    is_version = text.isascii() and major.isdigit() and minor.isdigit() and max(len(major), len(minor)) <= 9
+    return (int(major), int(minor)) if is_version else None
 
 
 def parse_min_api_version(text: str) -> ApiVersion:

@@ -1,15 +1,17 @@
 """Sends requests to the engine that the docker CLI has chosen.
 
 Each connection is a process `docker system dial-stdio` with the user's global options. Contexts, TLS and ssh therefore
-work as they do for the CLI's own commands.
+work as they do for the CLI's own commands. Starting it costs far more than a request, so connections are reused.
 """
 
 import http.client
 import json
 import os
+import select
 import shutil
 import socket
 import subprocess
+import weakref
 from collections.abc import Generator, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from http import HTTPStatus
@@ -59,6 +61,7 @@ class Client:
         self.docker = (cli, *global_options)
         """The beginning of a command line for the same engine."""
         self._dialer = (*self.docker, "system", "dial-stdio")
+        self._idle: list[_Connection] = []
 
     def without_options(self) -> Client:
         """Return a client for a process of another user, which has neither our options nor our PATH."""
@@ -118,12 +121,15 @@ class Client:
         parameters = {key: "1" if value is True else value for key, value in (query or {}).items() if value}
         target = f"{path}?{urlencode(parameters, doseq=True)}" if parameters else path
         with self._connection() as connection:
+            connection.is_reusable = is_sent = False
             with suppress(BrokenPipeError, ConnectionResetError):  # An error's response can precede the body's end.
                 connection.request(method, target, body, headers or {})
+                is_sent = True
             response = connection.getresponse()
             if response.status >= HTTPStatus.BAD_REQUEST:
                 raise _ERROR_TYPES.get(response.status, CommandError)(self._error_of(response, path))
             yield response
+            connection.is_reusable = is_sent and response.isclosed() and not response.will_close
 
     def _error_of(self, response: http.client.HTTPResponse, path: str) -> str:
         if response.status == HTTPStatus.NOT_FOUND and path != "/version" and not self._is_ishmael():
@@ -141,21 +147,55 @@ class Client:
         return any(component.get("Name") == "Ishmael" for component in components)
 
     @contextmanager
-    def _connection(self) -> Iterator[http.client.HTTPConnection]:
-        ours, theirs = socket.socketpair()
-        with theirs:
-            fd = theirs.fileno()
-            dialer = subprocess.Popen(self._dialer, stdin=fd, stdout=fd, stderr=subprocess.PIPE, text=True)
-        connection = http.client.HTTPConnection("localhost")
-        connection.sock = ours
+    def _connection(self) -> Iterator[_Connection]:
+        connection = self._take_idle() or _Connection(self._dialer)
         try:
             yield connection
         except (http.client.HTTPException, ConnectionResetError) as error:
-            complaint = ""
-            with suppress(subprocess.TimeoutExpired):
-                complaint = dialer.communicate(timeout=DIALER_EXIT_S)[1].strip()
-            raise ConnectionLostError(complaint or "The connection to the engine was lost.") from error
+            raise ConnectionLostError(connection.complaint() or "The connection to the engine was lost.") from error
         finally:
-            connection.close()
-            dialer.kill()
-            dialer.communicate()
+            if connection.is_reusable:
+                self._idle.append(connection)
+            else:
+                connection.hang_up()
+
+    def _take_idle(self) -> _Connection | None:
+        """Return a connection that this process has used before, and that the engine has not closed since."""
+        with suppress(IndexError):
+            while not (connection := self._idle.pop()).is_alive():
+                connection.hang_up()
+            return connection
+        return None
+
+
+class _Connection(http.client.HTTPConnection):
+    """A connection through a dialer. Its process is ended when the program exits, at the latest."""
+
+    def __init__(self, dialer_command: Sequence[str]) -> None:
+        super().__init__("localhost")
+        self.is_reusable = False
+        self.sock, theirs = socket.socketpair()
+        with theirs:
+            fd = theirs.fileno()
+            self._dialer = subprocess.Popen(dialer_command, stdin=fd, stdout=fd, stderr=subprocess.PIPE, text=True)
+        self._owner = os.getpid()
+        self.hang_up = weakref.finalize(self, _end_dialer, self.sock, self._dialer, self._owner)
+
+    def is_alive(self) -> bool:
+        """Return whether an idle connection can take a request. A forked process must not use its parent's."""
+        poll = select.poll()
+        poll.register(self.sock, select.POLLIN)
+        return self._owner == os.getpid() and not poll.poll(0)
+
+    def complaint(self) -> str:
+        """Return what the dialer has printed before it exited."""
+        with suppress(subprocess.TimeoutExpired):
+            return self._dialer.communicate(timeout=DIALER_EXIT_S)[1].strip()
+        return ""
+
+
+def _end_dialer(sock: socket.socket, dialer: subprocess.Popen[str], owner: int) -> None:
+    sock.close()
+    if owner == os.getpid():
+        dialer.kill()
+        dialer.communicate()

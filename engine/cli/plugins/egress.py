@@ -4,7 +4,8 @@ from argparse import Namespace
 from urllib.parse import quote
 
 from engine.cli.plugins.client import Client, CommandError
-from engine.cli.plugins.plugin import Argument, Command, container_names, run_plugin
+from engine.cli.plugins.launch import SUMMARIES
+from engine.cli.plugins.plugin import Argument, Command, container_names
 
 
 def _show(client: Client, arguments: Namespace) -> None:
@@ -26,14 +27,10 @@ _CONTAINER = Argument("container", "a name or an id", "CONTAINER", complete=cont
 _ENTRIES = Argument("entries", "HOST:PORT, as in --security-opt egress; or none", "ENTRY", "+")
 PLUGIN = Command(
     "egress",
-    "Show or change where a container may connect to",
+    SUMMARIES["egress"],
     subcommands=(
         Command("show", "Print the list, one entry per line", _show, (_CONTAINER,)),
         Command("set", "Replace the list, and cut the connections that it forbids", _set, (_CONTAINER, _ENTRIES)),
     ),
     examples="egress show job\negress set job example.com:443 10.0.0.0/8:5432\negress set job none",
 )
-
-
-def main() -> int:
-    return run_plugin(PLUGIN)

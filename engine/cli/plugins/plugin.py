@@ -1,10 +1,9 @@
-"""The protocol between the docker CLI and its plugins: metadata, help, completion, and running a command.
+"""The protocol between the docker CLI and its plugins: help, completion, and running a command.
 
-A plugin describes itself as a `Command` and passes it to `run_plugin`. Source: docker/cli cli-plugins/manager.
+A plugin describes itself as a `Command` named PLUGIN, which launch.py runs. Source: docker/cli cli-plugins/manager.
 """
 
 import argparse
-import json
 import os
 import sys
 from collections.abc import Callable, Iterable, Sequence
@@ -13,10 +12,8 @@ from typing import Literal, NamedTuple
 
 from engine.cli.plugins.client import Client, CommandError
 from engine.lib.printable import printable
-from engine.version import ENGINE_VERSION
 
 CLI_VARIABLE = "DOCKER_CLI_PLUGIN_ORIGINAL_CLI_COMMAND"
-METADATA = "docker-cli-plugin-metadata"
 COMPLETE = ("__complete", "__completeNoDesc")
 GLOBAL_OPTIONS_WITH_VALUES = frozenset(
     "--config -c --context -H --host -l --log-level --tlscacert --tlscert --tlskey".split()
@@ -72,10 +69,6 @@ def run_plugin(plugin: Command) -> int:
     """Do what the docker CLI asks of a plugin, and return the exit code."""
     global_options, words = _split_global_options(sys.argv[1:])
     first = words[0] if words else ""
-    if first == METADATA:
-        metadata = {"SchemaVersion": "0.1.0", "Vendor": "Ishmael", "Version": ENGINE_VERSION}
-        print(json.dumps({**metadata, "ShortDescription": plugin.summary}))
-        return 0
     if first in COMPLETE:
         # During a completion, the variable names the plugin itself.
         print("\n".join(_completions(plugin, Client("docker"), words[2:] or [""])))

@@ -7,8 +7,9 @@ from typing import Any
 from urllib.parse import quote
 
 from engine.cli.plugins.client import Client, CommandError
+from engine.cli.plugins.launch import SUMMARIES
 from engine.cli.plugins.output import ago, print_outcome, print_table, print_warnings, say
-from engine.cli.plugins.plugin import Argument, Command, run_plugin
+from engine.cli.plugins.plugin import Argument, Command
 from engine.lib import shell
 
 _ROLLED_BACK = 3
@@ -106,7 +107,7 @@ def _projects(client: Client) -> list[str]:
 
 PLUGIN = Command(
     "rollback",
-    "Return a Compose project to its state before the last `docker upgrade`",
+    SUMMARIES["rollback"],
     _run,
     (
         Argument("project", "a Compose project", "PROJECT", "?", _projects),
@@ -130,7 +131,3 @@ PLUGIN = Command(
     ),
     examples="rollback shop\nrollback --list shop\nrollback --to 2 --with-data shop",
 )
-
-
-def main() -> int:
-    return run_plugin(PLUGIN)

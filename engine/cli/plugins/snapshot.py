@@ -13,8 +13,9 @@ from typing import IO
 from urllib.parse import quote
 
 from engine.cli.plugins.client import Client, CommandError, Query
+from engine.cli.plugins.launch import SUMMARIES
 from engine.cli.plugins.output import ago, follow_progress, print_table, print_warnings
-from engine.cli.plugins.plugin import Argument, Command, container_names, run_plugin, volume_names
+from engine.cli.plugins.plugin import Argument, Command, container_names, volume_names
 from engine.lib.gocompat.units import human_size
 from engine.lib.printable import printable
 
@@ -173,7 +174,7 @@ _SNAPSHOT = Argument("snapshot", "VOLUME@NAME or FOLDER@NAME", "SNAPSHOT", compl
 _PROJECT = Argument("--project", "all data of a Compose project", "PROJECT")
 PLUGIN = Command(
     "snapshot",
-    "Manage snapshots of volumes and folders",
+    SUMMARIES["snapshot"],
     subcommands=(
         Command(
             "create",
@@ -241,7 +242,3 @@ PLUGIN = Command(
     ),
     examples="snapshot create --name monday db\nsnapshot restore @monday\nvolume create -o from=db-data@monday clone",
 )
-
-
-def main() -> int:
-    return run_plugin(PLUGIN)

@@ -7,8 +7,9 @@ from datetime import datetime
 from typing import Any
 
 from engine.cli.plugins.client import Client, CommandError
+from engine.cli.plugins.launch import SUMMARIES
 from engine.cli.plugins.output import ago, print_table, print_warnings
-from engine.cli.plugins.plugin import Argument, Command, run_plugin
+from engine.cli.plugins.plugin import Argument, Command
 from engine.lib.gocompat.units import human_size
 from engine.lib.printable import printable
 
@@ -129,7 +130,7 @@ def _names(client: Client) -> list[str]:
 
 PLUGIN = Command(
     "undo",
-    "Restore removed containers, volumes, networks and images",
+    SUMMARIES["undo"],
     _undo,
     (
         Argument(
@@ -155,7 +156,3 @@ PLUGIN = Command(
     ),
     examples="undo\nundo --list\nundo --replace\nundo db-data --as db-data-old\nundo --forget --all",
 )
-
-
-def main() -> int:
-    return run_plugin(PLUGIN)

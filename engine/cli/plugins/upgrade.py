@@ -20,8 +20,9 @@ from engine.cli.plugins.backup.objects import find, id_of_image, labels_of_image
 from engine.cli.plugins.client import Client, CommandError, ConnectionLostError
 from engine.cli.plugins.compose import PROJECT_OPTIONS, Compose, FrozenCompose
 from engine.cli.plugins.compose_files import check_same_deployment, files_of_run
+from engine.cli.plugins.launch import SUMMARIES
 from engine.cli.plugins.output import print_outcome, say
-from engine.cli.plugins.plugin import FAILED, Argument, Command, run_plugin
+from engine.cli.plugins.plugin import FAILED, Argument, Command
 from engine.cli.plugins.projects import COMPOSE, first_containers, projects_in_folder, service_containers
 from engine.cli.plugins.upgrade_all import await_outcome, options_of, path_of, upgrade_all, upgrade_container
 from engine.lib import shell
@@ -345,7 +346,7 @@ def _record_failure(client: Client, name: str, arguments: Namespace, failure: st
 
 PLUGIN = Command(
     "upgrade",
-    "Update a Compose project, and roll it back if the update fails",
+    SUMMARIES["upgrade"],
     _run,
     (
         Argument(
@@ -386,7 +387,3 @@ PLUGIN = Command(
     examples="upgrade\nupgrade -f /srv/wiki/compose.yaml --profile search\nupgrade --retry --timeout 1h wiki\n"
     "upgrade --container pihole\nupgrade --all --min-age 3d --except shop",
 )
-
-
-def main() -> int:
-    return run_plugin(PLUGIN)

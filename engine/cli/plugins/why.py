@@ -5,7 +5,8 @@ import sys
 from argparse import Namespace
 
 from engine.cli.plugins.client import Client
-from engine.cli.plugins.plugin import Argument, Command, container_names, run_plugin, volume_names
+from engine.cli.plugins.launch import SUMMARIES
+from engine.cli.plugins.plugin import Argument, Command, container_names, volume_names
 
 
 def _why(client: Client, arguments: Namespace) -> None:
@@ -33,7 +34,7 @@ def _objects(client: Client) -> list[str]:
 
 PLUGIN = Command(
     "why",
-    "Explain the state of a container, image, network or volume",
+    SUMMARIES["why"],
     _why,
     (
         Argument("object", "a name or an id; without one, recent failures are listed", "OBJECT", "?", _objects),
@@ -43,7 +44,3 @@ PLUGIN = Command(
     ),
     examples="why\nwhy web\nwhy --since monday",
 )
-
-
-def main() -> int:
-    return run_plugin(PLUGIN)

@@ -180,7 +180,7 @@ def test_a_rootless_engine_restores_the_files_of_a_containers_user() -> None:
         write_cli_plugins(plugins.parent)
         (plugins / "docker-backup").write_text(
             f"#!{engine.python}\nimport sys\nsys.path.insert(0, '{engine.root}/private/project')\n"
-            "from engine.cli.plugins.backup.command import main\nraise SystemExit(main())\n"
+            "from engine.cli.plugins.launch import backup\nraise SystemExit(backup())\n"
         )
         model = {"services": {"app": service("chown 33:44 /data /db; exit", volumes=["./data:/data", "db:/db"])}}
         (engine.home / "shop").mkdir()

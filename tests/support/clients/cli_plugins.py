@@ -18,7 +18,7 @@ def write_cli_plugins(config: Path, source: Path = ROOT) -> None:
     """Put the plugins of a source tree into a configuration folder of the CLI."""
     folder = config / "cli-plugins"
     folder.mkdir(parents=True, exist_ok=True)
-    for command, entry in tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]["scripts"].items():
+    for command, entry in tomllib.loads((source / "pyproject.toml").read_text())["project"]["scripts"].items():
         if command.startswith("docker-"):
             module, _, function = entry.partition(":")
             start = f"#!{python_of(source)}\nimport sys\nsys.path.insert(0, {str(source)!r})\n"

@@ -20,8 +20,9 @@ from engine.cli.plugins.backup.save_all import ALL_PROJECTS, back_up_all
 from engine.cli.plugins.client import Client, CommandError
 from engine.cli.plugins.compose import PROJECT_OPTIONS, Compose, compose_options
 from engine.cli.plugins.compose_files import files_of_run
+from engine.cli.plugins.launch import SUMMARIES
 from engine.cli.plugins.output import print_table, print_warnings, say
-from engine.cli.plugins.plugin import FAILED, Argument, Command, run_plugin
+from engine.cli.plugins.plugin import FAILED, Argument, Command
 from engine.cli.plugins.projects import absolute, duration_of, projects_in_folder, service_containers
 from engine.lib import shell
 from engine.lib.files import has_entry, is_file
@@ -177,7 +178,7 @@ def _reset(client: Client, arguments: Namespace) -> None:
 _PROJECT = Argument("project", "the name of a project, as `docker backup ls` shows it", "PROJECT", "?")
 PLUGIN = Command(
     "backup",
-    "Back up projects and containers with restic, or restore them",
+    SUMMARIES["backup"],
     _back_up,
     (
         *PROJECT_OPTIONS,
@@ -231,7 +232,3 @@ PLUGIN = Command(
     examples="backup\nbackup --all --every 1d --exclude /srv/downloads\nbackup ls\nbackup restore --all --start\n"
     "backup restore wiki --folder /mnt/photos=",
 )
-
-
-def main() -> int:
-    return run_plugin(PLUGIN)
