@@ -18,6 +18,7 @@ from engine.cli.reexec import reexec_if_rootless
 from engine.config import options
 from engine.config.daemon import ConfigError, DaemonConfig
 from engine.config.reload import log_level
+from engine.daemon import libraries
 from engine.daemon.listeners import check_hosts
 from engine.daemon.pidfile import pidfile
 from engine.lib.printable import JsonFormatter, LineFormatter, printable
@@ -133,5 +134,6 @@ def start(config: DaemonConfig, reread: Callable[[], DaemonConfig]) -> int:
     faulthandler.enable()
     # Imported modules stay in memory, so collecting garbage now would waste time. bootstrap enables it again.
     gc.disable()
+    libraries.load()
     trio.run(bootstrap.run, config, reread)
     return 0

@@ -35,3 +35,10 @@ def test_the_plugins_for_a_runner_need_only_the_libraries_that_the_guide_install
     subprocess.run(
         [sys.executable, "-c", f"import sys; sys.modules |= dict.fromkeys({missing}); import {imports}"], check=True
     )
+
+
+def test_the_engine_leaves_out_the_command_lines_and_debuggers_of_its_libraries() -> None:
+    program = "import sys, engine.daemon.libraries as libraries; libraries.load(); import engine.daemon.bootstrap"
+    loaded = subprocess.check_output([sys.executable, "-c", f"{program}; print(*sys.modules)"], text=True).split()
+    assert "quart" in loaded
+    assert [name for name in loaded if within(name, "dateutil", "google", "pdb", "pygments", "rich")] == []

@@ -11,7 +11,6 @@ from quart import Blueprint, Response
 from werkzeug.exceptions import NotFound
 
 from engine.aggregates.values.condition import Condition, Severity
-from engine.api import profiles
 from engine.api.http.app import not_implemented
 from engine.api.http.request import current_request
 from engine.api.http.responses import json_response
@@ -20,6 +19,7 @@ from engine.eventlog.store import StateStore
 from engine.lib.concurrency.stack_dump import task_stacks
 from engine.lib.errors import Reason, Rejected
 from engine.reactors.settings import LiveSettings
+lazy from engine.api import profiles
 
 PROFILE_S_MAX = 3600
 

@@ -77,13 +77,13 @@ from engine.drivers.linux.storage.workers import (
     Workers,
     new_output_file,
 )
-from engine.formats.llb import operations
-from engine.formats.llb.keys import Selection
 from engine.lib.concurrency.disk_thread import on_disk
 from engine.lib.errors import DriverError, ErrorKind
 from engine.lib.files import names_in
-from engine.lib.rpc.messages import decode, to_value
-from engine.lib.rpc.proto import llb_pb2
+lazy from engine.formats.llb import operations
+lazy from engine.formats.llb.keys import Selection
+lazy from engine.lib.rpc.messages import decode, to_value
+lazy from engine.lib.rpc.proto import llb_pb2
 
 _LAYER, _RECEIVED, _NAME = "layer.json", "received", "name"
 _RECEIVED_SIZE = "received-size"
