@@ -11,8 +11,9 @@ from urllib.parse import urlsplit
 
 import trio
 from hypercorn.typing import ASGIReceiveCallable, ASGISendCallable
-from quart import Response
+from quart import Quart, Response
 from quart.ctx import AppContext
+from quart.sessions import NullSession, SessionInterface
 from quart.typing import ResponseTypes
 from quart.wrappers.base import BaseRequestWebsocket
 from quart_trio import QuartTrio
@@ -85,11 +86,22 @@ class RequestTasks(TrioASGIHTTPConnection):
             nursery.cancel_scope.cancel()
 
 
+class NoSessions(SessionInterface):
+    """The API has no cookies. Quart's default would look for a key and create an empty session for each request."""
+
+    _session = NullSession()
+
+    @override
+    async def open_session(self, app: Quart, request: BaseRequestWebsocket) -> NullSession:
+        return self._session
+
+
 class EngineApp(QuartTrio):
     """A Quart application that speaks Docker's dialect of HTTP."""
 
     asgi_http_class = RequestTasks
     request_class = EngineRequest
+    session_interface = NoSessions()  # type: ignore[assignment]  # Quart declares the type of its default
     refusal = ""
     """Why changes are refused; "" if they are allowed."""
     check_root: Callable[[], None] | None = None

@@ -186,7 +186,7 @@ class Inbox:
         self._disconnected = False
         self._finished = False
         self._changed = trio.Event()
-        self._on_disconnect: Callable[[], None] = lambda: None
+        self._on_disconnect: Callable[[], None] = _ignore
 
     async def put(self, message: ASGIReceiveEvent) -> None:
         if message["type"] == "http.disconnect":
@@ -229,6 +229,8 @@ class Inbox:
     def finish(self) -> None:
         self._finished = True
         self._messages.clear()
+        # The callback's request refers to this object. Collecting such cycles took a fifth of a ping's time.
+        self._on_disconnect = _ignore
         self._wake()
 
     def _wake(self) -> None:
@@ -504,6 +506,10 @@ def origin_form(target: bytes) -> bytes:
         return target
     rest = target[absolute.end() :].partition(b"#")[0]
     return rest if rest.startswith(b"/") else b"/" + rest
+
+
+def _ignore() -> None:
+    """Do nothing."""
 
 
 async def _discard(event: object) -> None:

@@ -1,6 +1,7 @@
 """The API server over real sockets: versions, errors, keep-alive, bodies, aborts, hijacks."""
 
 import contextlib
+import gc
 import json
 import os
 import pwd
@@ -8,6 +9,7 @@ import re
 import shutil
 import socket
 import subprocess
+import weakref
 import zlib
 
 import pytest
@@ -528,3 +530,22 @@ async def test_paths_and_parameters_have_limits() -> None:
             status, _, body = await engine.ask("GET", target)
             assert (status, message in body.decode()) == (400, True)
         assert (await engine.ask("GET", "/_ping?filters=" + "a" * 20_000))[0] == 200
+
+
+async def test_a_request_is_freed_without_the_garbage_collector() -> None:
+    requests = weakref.WeakSet()
+
+    def register(app: EngineApp) -> None:
+        @app.get("/note")
+        async def note() -> Response:
+            requests.add(current_request())
+            return empty()
+
+    gc.disable()
+    try:
+        async with served(register) as engine:
+            for _ in range(10):
+                assert (await engine.ask("GET", "/note"))[0] == 204
+            assert len(requests) <= 1
+    finally:
+        gc.enable()
