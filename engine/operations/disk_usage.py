@@ -63,13 +63,9 @@ class Sizes:
         """Return all ready volumes with their bytes; -1 if a volume cannot be measured."""
         return await self._volume_sizes.get()
 
-    async def writable_layer(self, state: ContainerState) -> int:
-        """Return the bytes in one container's read-write layer; 0 if it cannot be measured."""
-        return (await self._writable_layers((state,))).get(state.container_id, 0)
-
-    async def volume(self, name: VolumeName) -> int:
-        """Return the bytes in one volume; 0 if it cannot be measured."""
-        return (await self._volumes.usages((name,))).get(name, 0)
+    async def named_volumes(self, names: Sequence[VolumeName]) -> Mapping[VolumeName, int]:
+        """Return the bytes in volumes. Those that cannot be measured are omitted."""
+        return await self._volumes.usages(names)
 
     async def allocated(self, names: Sequence[VolumeName]) -> Mapping[VolumeName, int]:
         """Return the bytes that volumes occupy on the disk, not counting the holes of sparse files.
@@ -102,7 +98,7 @@ class Sizes:
 
     async def _measure_containers(self) -> ContainerSizes:
         states = list(self._views.containers.newest_first())
-        sizes = await self._writable_layers(states)
+        sizes = await self.writable_layers(states)
         for container_id in self._cache.keys() - sizes.keys():
             del self._cache[container_id]
         return [(state, sizes.get(state.container_id, 0)) for state in states]
@@ -112,7 +108,8 @@ class Sizes:
         sizes = await self._volumes.usages([VolumeName(state.name) for state in states])
         return [(state, sizes.get(VolumeName(state.name), -1)) for state in states]
 
-    async def _writable_layers(self, states: Sequence[ContainerState]) -> Mapping[ContainerID, int]:
+    async def writable_layers(self, states: Sequence[ContainerState]) -> Mapping[ContainerID, int]:
+        """Return the bytes in the read-write layers of containers. Those that cannot be measured are omitted."""
         cached: dict[ContainerID, int] = {}
         for state in states:
             measured = self._cache.get(state.container_id)

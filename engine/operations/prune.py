@@ -1,9 +1,9 @@
-"""What all prune operations share: their filters, a lock, and the event.
+"""What all prune operations share: their filters, a lock, removal in batches, and the event.
 
 Source: moby daemon/prune.go (getUntilFromPruneFilters, matchLabels, errPruneRunning).
 """
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping
 from contextlib import contextmanager
 
 import trio
@@ -11,12 +11,14 @@ import trio
 from engine.aggregates.decider import Cause
 from engine.aggregates.system.prune import ReportPruned
 from engine.eventlog.store import StateStore
-from engine.lib.errors import Reason, Rejected
+from engine.lib.errors import DriverError, Reason, Rejected
 from engine.lib.gocompat import timestamps
 from engine.operations.filters import Filters
 from engine.planning.claims import Deleter
 
 PRUNE_FILTERS = frozenset({"until", "label", "label!", "dry-run"})
+BATCH_SIZE = 32
+"""How many objects a prune removes at a time."""
 PROTECTED = "protected"
 """A filter for containers and volumes: only those with these names go, even if a label protects them."""
 
@@ -84,6 +86,38 @@ def single_prune(lock: trio.Lock) -> Iterator[None]:
         yield
     finally:
         lock.release()
+
+
+async def remove_together[T](objects: Iterable[T], remove: Callable[[T], Awaitable[None]]) -> list[T]:
+    """Remove a batch of objects concurrently, so that their events share the commits of the log.
+
+    Returns:
+        The objects that were removed, in the given order. One stays if `remove` raises Rejected, for example because
+        another request has used or removed it meanwhile.
+
+    Raises:
+        DriverError: The first failure, after the other removals have ended.
+    """
+    batch = list(objects)
+    removed: set[int] = set()
+    errors: list[DriverError] = []
+
+    async def remove_one(index: int) -> None:
+        try:
+            await remove(batch[index])
+        except Rejected:
+            return
+        except DriverError as error:
+            errors.append(error)
+        else:
+            removed.add(index)
+
+    async with trio.open_nursery() as nursery:
+        for index in range(len(batch)):
+            nursery.start_soon(remove_one, index, name="prune")
+    if errors:
+        raise errors[0]
+    return [batch[index] for index in sorted(removed)]
 
 
 async def record_prune(store: StateStore, kind: str, reclaimed_bytes: int, cause: Cause) -> None:

@@ -3,6 +3,7 @@
 This module loads nothing but the standard library, because workers import it. Source: proc_pid_mountinfo(5).
 """
 
+import functools
 import os
 from collections.abc import Iterator
 from typing import NamedTuple
@@ -23,7 +24,7 @@ class MountEntry(NamedTuple):
     device: str
     root: str
     mount_point: str
-    tags: list[str]
+    tags: tuple[str, ...]
     file_system: str
     source: str
     options: str
@@ -45,12 +46,13 @@ def parse(table: bytes) -> list[MountEntry]:
     return [_entry(line) for line in os.fsdecode(table).split("\n")[:-1]]
 
 
+@functools.lru_cache(maxsize=1024)  # The table is read before each removal of a volume, and hardly ever changes.
 def _entry(line: str) -> MountEntry:
     of_mount, _, of_file_system = line.partition(" - ")
     mount_id, _, device, root, mount_point, _, *tags = of_mount.split(" ")
     file_system, source, options = of_file_system.split(" ", 2)
     return MountEntry(
-        int(mount_id), device, _unescaped(root), _unescaped(mount_point), tags, file_system, source, options
+        int(mount_id), device, _unescaped(root), _unescaped(mount_point), tuple(tags), file_system, source, options
     )
 
 

@@ -1,16 +1,20 @@
 """`docker container prune`."""
 
+import itertools
+from collections.abc import Sequence
+
 import trio
 
+from engine.aggregates.container.state import ContainerState
 from engine.aggregates.decider import Cause
 from engine.aggregates.kept import ObjectKind
 from engine.eventlog.store import StateStore
-from engine.lib.errors import Rejected
 from engine.operations.container.lifecycle import ContainerOperations
 from engine.operations.disk_usage import Sizes
 from engine.operations.dry_runs import DryRuns
 from engine.operations.filters import Filters
 from engine.operations.prune import (
+    BATCH_SIZE,
     PROTECTED,
     PRUNE_FILTERS,
     PruneFilter,
@@ -18,8 +22,10 @@ from engine.operations.prune import (
     is_dry_run,
     is_selected_by_name,
     record_prune,
+    remove_together,
     single_prune,
 )
+from engine.planning.claims import Deleter
 from engine.reactors.retention import RetentionPolicy
 
 
@@ -55,25 +61,37 @@ class ContainerPruner:
             dry_run = is_dry_run(filters)
             removed: list[str] = []
             reclaimed_bytes = 0
-            for state in self._store.views.containers.newest_first():
-                labels = self._store.unsealed_if_possible(state).config.labels
-                if not (selection.matches(state.created_at, labels) and is_selected_by_name(filters, state.name)):
-                    continue
+            selected = (
+                state
+                for state in self._store.views.containers.newest_first()
+                if is_selected_by_name(filters, state.name)
+                and selection.matches(state.created_at, self._store.unsealed_if_possible(state).config.labels)
+            )
+            for batch in itertools.batched(selected, BATCH_SIZE, strict=False):
                 await trio.lowlevel.checkpoint()  # A dry run may not wait for anything else.
-                check = self._store.claims.guard(deleter_of(filters), (ObjectKind.CONTAINER, state.container_id))
-                try:
-                    check()
-                    is_kept = await self._containers.would_keep_files(state, cause)
-                    size = 0 if is_kept else await self._sizes.writable_layer(state)
-                    if not dry_run:
-                        await self._containers.remove(state, cause, force=False, volumes=False, prune_check=check)
-                except Rejected:
-                    continue  # It is needed, or was removed meanwhile.
-                removed.append(state.container_id)
-                reclaimed_bytes += size
+                freed = await self._prune_batch(batch, deleter_of(filters), cause, dry_run=dry_run)
+                removed += freed
+                reclaimed_bytes += sum(freed.values())
             if dry_run:
                 self._dry_runs.note(cause, removed)
             else:
                 await self._retention.free_space()
                 await record_prune(self._store, "container", reclaimed_bytes, cause)
             return removed, reclaimed_bytes
+
+    async def _prune_batch(
+        self, states: Sequence[ContainerState], deleter: Deleter, cause: Cause, *, dry_run: bool
+    ) -> dict[str, int]:
+        """Remove the containers that nothing needs, and return the freed bytes by their ids."""
+        claims = self._store.claims
+        unneeded = [state for state in states if claims.allow(deleter, (ObjectKind.CONTAINER, state.container_id))]
+        sizes = await self._sizes.writable_layers(
+            [state for state in unneeded if not await self._containers.would_keep_files(state, cause)]
+        )
+
+        async def remove(state: ContainerState) -> None:
+            check = claims.guard(deleter, (ObjectKind.CONTAINER, state.container_id))
+            await self._containers.remove(state, cause, force=False, volumes=False, prune_check=check)
+
+        removed = unneeded if dry_run else await remove_together(unneeded, remove)
+        return {state.container_id: sizes.get(state.container_id, 0) for state in removed}

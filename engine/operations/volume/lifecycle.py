@@ -1,7 +1,7 @@
 """Creates, finds, lists and removes the volumes of this node."""
 
+import itertools
 from collections.abc import Callable, Iterable, Mapping
-from functools import partial
 
 import trio
 
@@ -14,18 +14,19 @@ from engine.aggregates.values.ids import VolumeName
 from engine.aggregates.values.volume.drivers import LOCAL, PLUGIN
 from engine.aggregates.volume import CreateVolume, RemoveVolume, VolumeState, VolumeStatus
 from engine.eventlog.store import StateStore
-from engine.lib.concurrency.keyed_tasks import log_failure
 from engine.lib.errors import DriverError, Reason, Rejected
 from engine.operations.disk_usage import Sizes
 from engine.operations.dry_runs import DryRuns
 from engine.operations.filters import Filters
 from engine.operations.prune import (
+    BATCH_SIZE,
     PROTECTED,
     deleter_of,
     is_dry_run,
     is_selected_by_name,
     matches_label_filters,
     record_prune,
+    remove_together,
     single_prune,
 )
 from engine.operations.volume.secrets import with_encrypted_options
@@ -237,35 +238,47 @@ class VolumeOperations:
         with single_prune(self._prune_lock):
             dry_run = is_dry_run(filters)
             claims = self._dry_runs.claims_for(cause, dry_run=dry_run)
-            include_named = include_named or PROTECTED in filters
             removed: list[str] = []
             reclaimed_bytes = 0
-            for state in self._store.views.volumes:
-                driver = self._settings.facts.volume_drivers.get(state.driver)
-                if state.status is not VolumeStatus.READY or driver is None or not driver.pruned:
-                    continue
-                if state.local_options and PROTECTED not in filters:
-                    continue  # As in moby, a volume with options, such as a share or a size, is never pruned.
-                if not (include_named or state.anonymous) or not matches_label_filters(filters, state.labels):
-                    continue
-                deleter, key = deleter_of(filters), (ObjectKind.VOLUME, state.name)
-                if not (is_selected_by_name(filters, state.name) and claims.allow(deleter, key)):
-                    continue
-                if not await log_failure(partial(self._reactor.mounts.check_removable, state), f"{state.name} stays"):
-                    continue
-                if self._reactor.mounts.placements.is_elsewhere(state.name) and PROTECTED not in filters:
-                    continue  # Removing a link would free nothing.
+            deleter = deleter_of(filters)
+            selected = (
+                state
+                for state in self._store.views.volumes
+                if self._is_selected(state, filters, include_named=include_named)
+                and claims.allow(deleter, (ObjectKind.VOLUME, state.name))
+            )
+
+            async def remove(state: VolumeState) -> None:
+                await self._remove(state, cause, claims.guard(deleter, (ObjectKind.VOLUME, state.name)))
+
+            for batch in itertools.batched(selected, BATCH_SIZE, strict=False):
                 await trio.lowlevel.checkpoint()  # A dry run may not wait for anything else.
-                is_kept = keeping.keeps_files(keeping.volume(await self._retention.terms_for(cause, key), state))
-                size = 0 if is_kept else await self._sizes.volume(VolumeName(state.name))
-                try:
-                    if not dry_run:
-                        await self._remove(state, cause, claims.guard(deleter, key))
-                except Rejected:
-                    continue  # another request used or removed it meanwhile
-                removed.append(state.name)
-                reclaimed_bytes += size
+                volumes = await self._reactor.mounts.removable(batch)
+                if PROTECTED not in filters:  # Removing a link would free nothing.
+                    volumes = [
+                        state for state in volumes if not self._reactor.mounts.placements.is_elsewhere(state.name)
+                    ]
+                sizes = await self._sizes.named_volumes(
+                    [VolumeName(state.name) for state in volumes if not await self._would_keep_files(state, cause)]
+                )
+                for state in volumes if dry_run else await remove_together(volumes, remove):
+                    removed.append(state.name)
+                    reclaimed_bytes += sizes.get(VolumeName(state.name), 0)
             if not dry_run:
                 await self._retention.free_space()
                 await record_prune(self._store, "volume", reclaimed_bytes, cause)
             return removed, reclaimed_bytes
+
+    def _is_selected(self, state: VolumeState, filters: Filters, *, include_named: bool) -> bool:
+        """Return whether a prune with these filters is about a volume."""
+        driver = self._settings.facts.volume_drivers.get(state.driver)
+        if state.status is not VolumeStatus.READY or driver is None or not driver.pruned:
+            return False
+        if not (matches_label_filters(filters, state.labels) and is_selected_by_name(filters, state.name)):
+            return False
+        # As in moby, a volume with options, such as a share or a size, is pruned only by name.
+        return PROTECTED in filters or ((include_named or state.anonymous) and not state.local_options)
+
+    async def _would_keep_files(self, state: VolumeState, cause: Cause) -> bool:
+        terms = await self._retention.terms_for(cause, (ObjectKind.VOLUME, state.name))
+        return keeping.keeps_files(keeping.volume(terms, state))

@@ -9,8 +9,8 @@ Source: moby daemon/volume/local/local.go (Mount, Unmount).
 
 import logging
 from collections import Counter
-from collections.abc import AsyncIterator, Iterable
-from contextlib import asynccontextmanager
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Sequence
+from contextlib import asynccontextmanager, suppress
 from functools import partial
 
 import trio
@@ -23,6 +23,7 @@ from engine.aggregates.volume import VolumeState, VolumeStatus
 from engine.drivers.interfaces.snapshots import SnapshotReader
 from engine.drivers.interfaces.volume import Volumes
 from engine.eventlog.store import StateStore
+from engine.lib.concurrency.keyed_tasks import log_failure
 from engine.lib.errors import DriverError
 from engine.planning import transactions
 from engine.planning.snapshot import has_own_files, sources_of
@@ -58,9 +59,20 @@ class VolumeMounts:
 
     async def check_removable(self, volume: VolumeState) -> None:
         """Raise DriverError if the volume's disk is missing, or if somebody has mounted a file system in it."""
+        await self.placements.observe([volume])
+        await self._check_observed(volume)
+
+    async def removable(self, volumes: Sequence[VolumeState]) -> list[VolumeState]:
+        """Return the volumes that pass `check_removable`, and log why the others do not."""
+        check: Callable[[VolumeState], Awaitable[None]] = self.check_removable
+        with suppress(DriverError):  # A volume that cannot be examined then fails its own check.
+            await self.placements.observe(volumes)
+            check = self._check_observed
+        return [volume for volume in volumes if await log_failure(partial(check, volume), f"{volume.name} stays")]
+
+    async def _check_observed(self, volume: VolumeState) -> None:
         paths = paths_of_volume(volume.name)
         _, folder, data = paths
-        await self.placements.observe([volume])
         await self.placements.require(paths)
         await self.placements.check_no_mounts(folder, own_mount="" if has_own_files(volume) else data)
 

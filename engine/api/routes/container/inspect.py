@@ -1,6 +1,6 @@
 """`/containers/json` and `/containers/{id}/json`: `docker ps` and `docker inspect`, for the present and the past."""
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from typing import Any, NamedTuple
 
 import trio
@@ -70,7 +70,7 @@ def blueprint(
             state = store.views.containers.find(state.container_id)
         inspection = serializer.inspect(state, request.api_version)
         if Query.of(request).flag("size"):
-            inspection |= await serializer.sizes(state)
+            inspection |= (await serializer.sizes([state]))[0]
         return json_response(inspection)
 
     return routes
@@ -99,8 +99,9 @@ class _ContainerSerializer:
     async def listing(self, query: Query, api_version: ApiVersion) -> list[dict[str, Any]]:
         selected = await self._select(query, api_version)
         if query.flag("size"):
-            async for state, row in Yielding(selected):
-                row.update({name: size for name, size in (await self.sizes(state)).items() if size})
+            sizes = await self.sizes([state for state, _ in selected])
+            for (_, row), fields in zip(selected, sizes, strict=True):
+                row.update({name: size for name, size in fields.items() if size})
         return [row for _, row in selected]
 
     async def _select(self, query: Query, api_version: ApiVersion) -> list[tuple[ContainerState, dict[str, Any]]]:
@@ -152,6 +153,11 @@ class _ContainerSerializer:
         others = ((containers.get(link.container_id) or link, link.alias) for link in state.links)
         return [f"/{other.name}:/{state.name}/{alias}" for other, alias in others]
 
-    async def sizes(self, state: ContainerState) -> dict[str, int]:
-        written = await self._sizes.writable_layer(state)
-        return {"SizeRw": written, "SizeRootFs": written + await self._sizes.lower_layers(state)}
+    async def sizes(self, states: Sequence[ContainerState]) -> list[dict[str, int]]:
+        """Return the fields with the sizes of each container, from one measurement."""
+        measured = await self._sizes.writable_layers(states)
+        fields = []
+        async for state in Yielding(states):
+            written = measured.get(state.container_id, 0)
+            fields.append({"SizeRw": written, "SizeRootFs": written + await self._sizes.lower_layers(state)})
+        return fields

@@ -79,9 +79,12 @@ class LinuxKeptFiles:
 
     async def _sync(self) -> None:
         """Make a rename durable. If the log were ahead of it after a power cut, the folder would count as stray."""
+        await trio.to_thread.run_sync(self._sync_parents, limiter=self._limiter)
+
+    def _sync_parents(self) -> None:
         for parent in (*self._places, self._volumes):
             with contextlib.suppress(FileNotFoundError):
-                await trio.to_thread.run_sync(sync_path, parent, limiter=self._limiter)
+                sync_path(parent)
 
     async def discard_volume(self, kept_id: KeptID) -> None:
         with as_driver_error("discard volume"):

@@ -145,7 +145,7 @@ def _owner_of(path: str) -> tuple[int, int]:
     return status.st_uid, status.st_gid
 
 
-def _mount_of(path: str) -> tuple[str, list[str]]:
+def _mount_of(path: str) -> tuple[str, tuple[str, ...]]:
     """Return the mount point that a path is on, and that mount's optional fields. Source: proc_pid_mountinfo(5)."""
     try:
         with closing_fd(os.open(path, os.O_PATH | os.O_CLOEXEC)) as fd:
