@@ -1,6 +1,7 @@
 """The bytes that each log driver sends or stores."""
 
 import gzip
+import io
 import json
 import struct
 import time
@@ -193,3 +194,20 @@ def test_long_lines_come_in_numbered_parts(factor: int, ended: bool) -> None:
         assert [part[1] for part in parts if part] == list(range(1, len(entries) + 1))
         assert [part[2] for part in parts if part] == [False] * (len(entries) - 1) + [ended]
     assert lines.feed(b"short\n")[-1][0].endswith(b"short")
+
+
+@pytest.mark.parametrize("count", [0, 1, 9_000, 20_000, 30_000])
+def test_the_tail_of_a_local_log_is_found_with_few_reads(count: int) -> None:
+    class CountingFile(io.BytesIO):
+        reads = 0
+
+        def read(self, size: int = -1) -> bytes:
+            self.reads += 1
+            return super().read(size)
+
+    texts = [f"{number}{'x' * (number % 50)}\n" for number in range(20_000)]
+    data = local.encode(Lines().feed("".join(texts).encode()), b"stdout", NOW, b"")
+    file = CountingFile(data)
+    found = LocalFormat.seek_last(file, count, len(data))
+    assert (found, file.reads < 50) == (min(count, len(texts)), True)
+    assert [entry.log for entry in LocalFormat().entries(file.read())] == texts[len(texts) - found :]

@@ -25,6 +25,7 @@ MAX_FILES = 5
 ENTRY_BYTES_MAX = 1_000_000
 """As in moby's reader, a longer entry is invalid."""
 _LENGTH = struct.Struct(">I")
+_BLOCK_BYTES = 1 << 16
 _FRAMING_BYTES = 2 * _LENGTH.size
 
 
@@ -190,10 +191,11 @@ class LocalFormat:
         """
         position = end
         count = 0
+        window = _BackwardWindow(file)
         while count < lines and position >= _FRAMING_BYTES:
-            size = _length(file, position - _LENGTH.size)
+            size = window.length_at(position - _LENGTH.size)
             start = position - size - _FRAMING_BYTES
-            if size > ENTRY_BYTES_MAX or start < 0 or _length(file, start) != size:
+            if not 0 <= size <= ENTRY_BYTES_MAX or start < 0 or window.length_at(start) != size:
                 if count:
                     break
                 return _seek_from_start(file, lines, end)
@@ -207,6 +209,25 @@ class LocalFormat:
         """Return the time of the first entry; "" if it cannot be decoded."""
         entries = LocalFormat().entries(head)
         return entries[0].time if entries else ""
+
+
+class _BackwardWindow:
+    """Reads the lengths of entries from the end of a file towards its start, with one system call for each block."""
+
+    def __init__(self, file: IO[bytes]) -> None:
+        self._file = file
+        self._start = 0
+        self._block = b""
+
+    def length_at(self, position: int) -> int:
+        """Return -1 if the file ends before."""
+        if not self._start <= position <= self._start + len(self._block) - _LENGTH.size:
+            self._start = max(0, position + _LENGTH.size - _BLOCK_BYTES)
+            self._file.seek(self._start)
+            self._block = self._file.read(position + _LENGTH.size - self._start)
+            if self._start + len(self._block) < position + _LENGTH.size:
+                return -1
+        return int(_LENGTH.unpack_from(self._block, position - self._start)[0])
 
 
 def _seek_from_start(file: IO[bytes], lines: int, end: int) -> int:

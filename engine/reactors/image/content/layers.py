@@ -18,6 +18,7 @@ from engine.aggregates.values.image.reference import Reference
 from engine.drivers.interfaces.registry import Credentials
 from engine.drivers.interfaces.storage import BlobStore, LayerStore, Progress, StoredLayer
 from engine.lib.concurrency.background import cancelled_at_exit
+from engine.lib.concurrency.waiting import Notifier
 from engine.reactors.image import progress as messages
 from engine.reactors.image.content.downloads import Download, Downloads, Phase
 from engine.reactors.image.progress import Emit
@@ -167,10 +168,12 @@ async def progress_of(identifier: str, action: str, emit: Emit) -> AsyncIterator
     """
     latest: tuple[int, int] | None = None
     reported: tuple[int, int] | None = None
+    updates = Notifier()
 
     def update(done: int, total: int) -> None:
         nonlocal latest
         latest = (done, total)
+        updates.notify()
 
     async def report() -> None:
         nonlocal reported
@@ -180,8 +183,10 @@ async def progress_of(identifier: str, action: str, emit: Emit) -> AsyncIterator
 
     async def report_forever() -> None:
         while True:
+            updated = updates.next
             await report()
             await trio.sleep(PROGRESS_INTERVAL_S)
+            await updated.wait()  # Most layers of a large image only wait for their turn.
 
     async with cancelled_at_exit() as nursery:
         nursery.start_soon(report_forever, name="progress")
