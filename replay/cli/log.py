@@ -96,6 +96,11 @@ class _LogPrinter:
         self._prefix = invocation.log_name and invocation.log_name.ljust(
             max(len(source.name) for source in invocation.sources) + 2
         )
+        self._lines = self._new_lines()
+
+    def _new_lines(self) -> render.BriefLines:
+        """Return a printer for which today is the present day."""
+        return render.BriefLines(self._invocation.out, LocalTime(self._invocation.clock.now_ns()), self._prefix)
 
     def past_events(self) -> Iterator[Recorded]:
         return timeline(self._invocation.reader, self._filter, limit=self._invocation.arguments.limit)
@@ -104,6 +109,7 @@ class _LogPrinter:
         after = self._last
         self._last = reader.head
         self._names = Labels(reader)
+        self._lines = self._new_lines()
         return filter(self._filter.matches, reader.events(after=after, upto=self._last))
 
     def print_event(self, recorded: Recorded) -> None:
@@ -115,4 +121,4 @@ class _LogPrinter:
         elif invocation.arguments.all:
             render.log_line(invocation.out, recorded, self._names, self._prefix)
         else:
-            render.brief_line(invocation.out, recorded, self._names, LocalTime(invocation.clock.now_ns()), self._prefix)
+            self._lines.print(recorded, self._names)

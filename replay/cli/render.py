@@ -1,5 +1,6 @@
 """Prints answers for users, with rich. `--json` does not use this module."""
 
+import functools
 import json
 import sys
 from collections.abc import Iterable, Sequence
@@ -14,6 +15,7 @@ from rich.text import Text
 from rich.tree import Tree
 
 from engine.aggregates.decider import Recorded
+from engine.lib.clock import SECOND_NS
 from engine.lib.printable import printable, printable_json
 from replay.explain.explanation import Explanation, Failure
 from replay.explain.rebuilt import Rebuilt
@@ -66,20 +68,40 @@ def log_line(out: Console, recorded: Recorded, names: Labeller, prefix: str = ""
     )
 
 
-def brief_line(out: Console, recorded: Recorded, names: Labeller, times: LocalTime, prefix: str = "") -> None:
-    """Print one event in short form: time, object, sentence and, unless the engine caused it, who did."""
-    actor = recorded.cause.actor
-    label = with_short_ids(names.label(recorded.stream)).removeprefix("container ")
-    if recorded.kind != "node":  # hosts often have the same name
-        label = label.partition(" (")[0]
-    line = Text.assemble(
-        (f"{times.mark(recorded.time_ns)}  ", "dim"),
-        (printable(prefix), "magenta"),
-        (f"{printable(label):<{LABEL_WIDTH}}  ", "cyan"),
-        printable(with_node_names(brief.sentence(recorded), names.label)),
-        (f"  by {printable(person(actor))}" if is_person(actor) else "", "bold"),
-    )
-    out.print(line) if out.is_terminal else out.file.write(f"{line.plain}\n")
+class BriefLines:
+    """Prints events in short form: time, object, sentence and, unless the engine caused it, who did.
+
+    A log has tens of thousands of lines, so rich is used only for a terminal.
+    """
+
+    _STYLES = ("dim", "magenta", "cyan", "", "bold")
+
+    def __init__(self, out: Console, times: LocalTime, prefix: str = "") -> None:
+        self._out = out
+        self._is_terminal = out.is_terminal
+        self._mark = functools.lru_cache(maxsize=1)(lambda second: f"{times.mark(second * SECOND_NS)}  ")
+        self._prefix = printable(prefix)
+
+    def print(self, recorded: Recorded, names: Labeller) -> None:
+        label = with_short_ids(names.label(recorded.stream)).removeprefix("container ")
+        if recorded.kind != "node":  # hosts often have the same name
+            label = label.partition(" (")[0]
+        parts = (
+            self._mark(recorded.time_ns // SECOND_NS),
+            self._prefix,
+            f"{printable(label):<{LABEL_WIDTH}}  ",
+            printable(with_node_names(brief.sentence(recorded), names.label)),
+            _by_whom(recorded.cause.actor),
+        )
+        if self._is_terminal:
+            self._out.print(Text.assemble(*zip(parts, self._STYLES, strict=True)))
+        else:
+            self._out.file.write("".join(parts) + "\n")
+
+
+@functools.lru_cache(maxsize=256)
+def _by_whom(actor: str) -> str:
+    return f"  by {printable(person(actor))}" if is_person(actor) else ""
 
 
 def table(out: Console, content: Table) -> None:

@@ -5,6 +5,7 @@ as immutable. A copied pair of file and write-ahead log is read from a private c
 """
 
 import contextlib
+import json
 import shutil
 import sqlite3
 import tempfile
@@ -29,6 +30,11 @@ COMMITTED = "SELECT last FROM entries WHERE entry=(SELECT committed FROM raft_st
 """The query for the last committed position in the log of a cluster (engine/raft/storage.py)."""
 
 SELECT = "SELECT rowid, originator_id, originator_version, topic, state FROM stored_events"
+OF_KINDS = (
+    "SELECT event.rowid FROM json_each(?) AS kind CROSS JOIN stored_events AS event"
+    " WHERE originator_id>=kind.value||':' AND originator_id<kind.value||';'"
+)
+"""Finds the positions of the events of some kinds of object in the index of streams, without reading the events."""
 
 
 class UnknownEvent(Event, frozen=True, kw_only=True):
@@ -136,20 +142,25 @@ class LogReader:
                 yielded.
         """
         last = upto if upto is not None else self.head
-        rows = self.rows(after=after, upto=last)
-        if kinds is not None:
-            rows = (row for row in rows if row[1].partition(":")[0] in kinds)
+        rows = self.rows(after=after, upto=last, kinds=kinds)
         if mentioning:
             key = mentioning.partition(":")[2].encode()
             own_streams = streams_of(mentioning)
             rows = (row for row in rows if row[1] in own_streams or key in row[4])
         yield from map(self._recorded, rows)
 
-    def rows(self, *, after: int, upto: int) -> Iterator[Row]:
+    def rows(self, *, after: int, upto: int, kinds: Collection[str] | None = None) -> Iterator[Row]:
         """Yield the undecoded database rows of the events after position `after`, up to and including `upto`."""
         floor = self.archive.floor
-        yield from self.archive.rows(after + 1, min(upto, floor))
-        yield from self._query(f"{SELECT} WHERE rowid>? AND rowid<=? ORDER BY rowid", max(after, floor), upto)
+        archived = self.archive.rows(after + 1, min(upto, floor))
+        statement = f"{SELECT} WHERE rowid>? AND rowid<=?"
+        parameters: list[object] = [max(after, floor), upto]
+        if kinds is not None:
+            archived = (row for row in archived if row[1].partition(":")[0] in kinds)
+            statement += f" AND rowid IN ({OF_KINDS})"
+            parameters.append(json.dumps(list(kinds)))
+        yield from archived
+        yield from self._query(f"{statement} ORDER BY rowid", *parameters)
 
     def commits(self, upto: int) -> Iterator[tuple[int, int, bytes]]:
         """Yield (first position, last position, event hashes) for each commit up to a position, archived or not.

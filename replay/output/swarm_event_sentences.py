@@ -29,7 +29,7 @@ _FIXED_SENTENCES: Mapping[type[Event], str] = {
 
 def with_node_names(text: str, label: Callable[[str], str]) -> str:
     """Replace each `node ID` in a text by what `label` returns for that node's stream."""
-    return _NODE.sub(lambda match: label(f"node:{match[1]}"), text)
+    return _NODE.sub(lambda match: label(f"node:{match[1]}"), text) if "node " in text else text
 
 
 def of_swarm(event: Event) -> str:

@@ -89,4 +89,4 @@ def clock_time(time_ns: int) -> str:
 
 def with_short_ids(text: str) -> str:
     """Shorten each id of 64 digits to its first twelve."""
-    return _ID.sub(lambda match: short(match[0]), text)
+    return text if len(text) < 64 else _ID.sub(lambda match: short(match[0]), text)

@@ -2,6 +2,7 @@
 
 import contextlib
 import heapq
+import itertools
 import os
 import sqlite3
 from collections.abc import Iterator, Sequence
@@ -21,6 +22,7 @@ _READING_PRAGMAS = frozenset({
     "table_list", "table_xinfo",
 })  # fmt: skip
 """The pragmas that a query may use. FTS5 itself needs `data_version`."""
+_ALL_TABLES = frozenset({*ROW_TYPES, *(f"{name}_fts" for name in SEARCHABLE_COLUMNS)})
 
 
 class SqlError(Exception):
@@ -56,7 +58,7 @@ def export(logs: Sequence[LogRange], path: Path) -> None:
     except FileExistsError as error:
         raise SqlError(f"{path} exists: remove it, or choose another file") from error
     try:
-        with _temporary_tables(logs) as connection:
+        with _temporary_tables(logs, _ALL_TABLES) as connection:
             _copy(connection, path)
     except BaseException:
         path.unlink(missing_ok=True)
@@ -72,7 +74,7 @@ def query(logs: Sequence[LogRange], statement: str) -> QueryResult:
         SqlError: The statement is invalid, or is not a query.
         LogError: A log cannot be read.
     """
-    with _temporary_tables(logs) as connection:
+    with _temporary_tables(logs, _may_read(statement)) as connection:
         connection.execute("PRAGMA query_only=ON")
         connection.setlimit(sqlite3.SQLITE_LIMIT_ATTACHED, 0)  # forbids ATTACH and VACUUM INTO
         connection.set_authorizer(_authorize)
@@ -86,6 +88,12 @@ def query(logs: Sequence[LogRange], statement: str) -> QueryResult:
         if cursor.description is None:
             raise SqlError("the statement is not a query")
         return QueryResult(tuple(column[0] for column in cursor.description), rows)
+
+
+def _may_read(statement: str) -> frozenset[str]:
+    """Return the tables that a statement names, in any way. Only a pragma can read a table without naming it."""
+    text = statement.lower()
+    return _ALL_TABLES if "pragma" in text else frozenset(name for name in _ALL_TABLES if name in text)
 
 
 def _authorize(action: int, first: str | None, second: str | None, *_context: str | None) -> int:
@@ -108,10 +116,11 @@ def _query_error_message(error: Exception) -> str:
 
 
 @contextlib.contextmanager
-def _temporary_tables(logs: Sequence[LogRange]) -> Iterator[sqlite3.Connection]:
+def _temporary_tables(logs: Sequence[LogRange], filled: frozenset[str]) -> Iterator[sqlite3.Connection]:
+    """Yield a database that has all tables. Only those in `filled` have rows."""
     # The empty name is a private database that SQLite keeps in an unlinked file once it outgrows its cache.
     with contextlib.closing(sqlite3.connect("")) as connection:
-        _write_tables(connection, logs)
+        _write_tables(connection, logs, filled)
         yield connection
 
 
@@ -124,9 +133,8 @@ def _copy(connection: sqlite3.Connection, path: Path) -> None:
         raise SqlError(f"{path} cannot be written: {error}") from error
 
 
-def _write_tables(connection: sqlite3.Connection, logs: Sequence[LogRange]) -> None:
+def _write_tables(connection: sqlite3.Connection, logs: Sequence[LogRange], filled: frozenset[str]) -> None:
     database = sqlite_utils.Database(connection)
-    collector = RowCollector()
     try:
         # The database is temporary, so it need not survive a crash.
         database.execute("PRAGMA journal_mode=MEMORY")
@@ -135,16 +143,30 @@ def _write_tables(connection: sqlite3.Connection, logs: Sequence[LogRange]) -> N
             columns = {field.name: _column_type(field.type) for field in msgspec.structs.fields(row_type)}
             foreign_keys = [(column, table, "id") for column in columns if (table := referenced_table(column))]
             database.table(name).create(columns, pk="id", foreign_keys=foreign_keys)
-        events = (collector.add(log_name, recorded) for log_name, recorded in _merged_events(logs))
-        database.table("events").insert_all(map(msgspec.structs.asdict, events))
-        for name, rows in collector.tables().items():
-            database.table(name).insert_all(map(msgspec.structs.asdict, rows))
-        database.index_foreign_keys()
         for name, searchable in SEARCHABLE_COLUMNS.items():
             database.table(name).enable_fts(searchable)
+        if filled:
+            _insert_rows(database, logs, filled)
+        database.index_foreign_keys()
+        for name, searchable in SEARCHABLE_COLUMNS.items():
+            if f"{name}_fts" in filled:
+                database.table(name).populate_fts(searchable)
         connection.commit()
     except sqlite3.Error as error:
         raise SqlError(f"the tables cannot be written: {error}") from error
+
+
+def _insert_rows(database: sqlite_utils.Database, logs: Sequence[LogRange], filled: frozenset[str]) -> None:
+    collector = RowCollector()
+    if "events" in filled:
+        events = itertools.starmap(collector.add_with_row, _merged_events(logs))
+        database.table("events").insert_all(map(msgspec.structs.asdict, events))
+    else:
+        for _, recorded in _merged_events(logs):
+            collector.add(recorded)
+    for name, rows in collector.tables().items():
+        if name in filled:
+            database.table(name).insert_all(map(msgspec.structs.asdict, rows))
 
 
 def _column_type(field_type: Any) -> type:

@@ -49,8 +49,8 @@ class RowCollector:
         self._container_histories: dict[str, list[Recorded]] = {}
         self._task_images: dict[str, str] = {}
 
-    def add(self, log_name: str, recorded: Recorded) -> EventRow:
-        """Take the next event, and return its row."""
+    def add(self, recorded: Recorded) -> int | None:
+        """Take the next event, and return the id of the request that led to it."""
         is_folded = recorded.kind in _FOLDED_KINDS and self._fold(recorded)
         request_id = self._track_request(recorded)
         match recorded.kind:
@@ -62,6 +62,11 @@ class RowCollector:
                 self._track_container(recorded)
             case "task" if is_folded:
                 self._track_task(recorded)
+        return request_id
+
+    def add_with_row(self, log_name: str, recorded: Recorded) -> EventRow:
+        """Take the next event, and return its row."""
+        request_id = self.add(recorded)
         state = self._engine_state.states.get(recorded.stream)
         container_id = state.container_id if state and recorded.kind in ("container", "exec") else None
         self._event_count += 1

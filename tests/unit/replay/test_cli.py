@@ -376,3 +376,20 @@ def test_the_log_of_a_running_engine_is_described_as_the_present_state(replay: R
 def test_a_negative_number_of_events_is_refused(replay: Replay, arguments: tuple[str, ...]) -> None:
     with pytest.raises(SystemExit, match="2"):
         replay(*arguments)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    "command",
+    [
+        *("why web", "why job", "why busybox", "log", "log --all", "show web", "blame web", "verify", "export"),
+        *("at now images", "at now inspect lone", "diff @10 now", "sql select+count(*)+from+events", "completion bash"),
+    ],
+)
+def test_a_command_prints_the_same_with_lazy_imports(replay: Replay, command: str) -> None:
+    """The entry point makes all imports lazy, which the tests that call `main` do not."""
+    arguments = [word.replace("+", " ") for word in command.split()]
+    done = subprocess.run(
+        [sys.executable, "-m", "replay", "--log", replay.path, *arguments], cwd=ROOT, capture_output=True, text=True
+    )
+    assert (done.stdout, done.returncode) == (replay(*arguments), 0), done.stderr

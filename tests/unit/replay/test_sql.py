@@ -153,3 +153,29 @@ def test_the_reference_lists_every_column() -> None:
     table_rows = [re.findall(r"`(\w+)`", line) for line in section.splitlines() if line.startswith("| `")]
     documented = {name: tuple(columns) for name, *columns in table_rows}
     assert documented == {name: row_type.__struct_fields__ for name, row_type in ROW_TYPES.items()}
+
+
+@pytest.mark.parametrize(
+    "statement",
+    [
+        'select count(*) from "Runs" join [REQUESTS] using (id)',
+        "select count(*) from containers where id in (select container_id from events)",
+        "select rowid from containers_fts where containers_fts match 'httpd'",
+        "select count(*) from events_fts('sigterm OR started')",
+        "select count(*) from pragma_foreign_key_check('runs')",
+        "select name from sqlite_master order by name",
+    ],
+)
+def test_a_query_has_the_same_result_as_on_all_tables(replay: Replay, tmp_path: Path, statement: str) -> None:
+    replay("export", "--sqlite", str(tmp_path / "all.db"))
+    with contextlib.closing(sqlite3.connect(tmp_path / "all.db")) as database:
+        expected = database.execute(statement).fetchall()
+    assert expected
+    assert [tuple(row.values()) for row in replay.json("sql", statement)] == expected
+
+
+def test_a_query_builds_no_rows_of_a_table_that_it_does_not_name(
+    replay: Replay, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.delattr(RowCollector, "add_with_row")
+    assert replay.json("sql", "select count(*) as count from containers") == [{"count": 3}]
