@@ -79,7 +79,7 @@ class Comparison:
                     work[engine.name] = rounds
             wait_until_idle(2)
             deadline = time.monotonic() + measure.limit_s * self.results.rounds
-            for _ in range(max(1, round(measure.rounds * self.results.rounds))):
+            for _ in range(measure.steps * max(1, round(measure.rounds * self.results.rounds))):
                 for engine_name in self._random.sample(list(work), len(work)):
                     results = self.results.engines[engine_name]
                     if name not in results.failures:

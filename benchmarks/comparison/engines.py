@@ -4,6 +4,7 @@ import contextlib
 import functools
 import os
 import resource
+import shlex
 import shutil
 import signal
 import subprocess
@@ -16,6 +17,7 @@ from typing import NamedTuple
 from benchmarks.comparison.client import IMAGE, TIMEOUT_S, Client
 from benchmarks.comparison.disk import Disk
 from benchmarks.comparison.host import BenchmarkError, Host, running_host
+from tests.support.clients.cli_plugins import write_cli_plugins
 from tests.support.images import busybox_image
 from tests.support.servers.dockerd import peer_environment, version_of
 from tests.support.servers.registry import TOOLS, find_plugins, find_tool
@@ -44,10 +46,12 @@ class Contestant:
     Attributes:
         name: The heading of its column.
         configure: Writes its configuration into a folder, and returns its command line.
+        checkout: The source tree, if it is Ishmael.
     """
 
     name: str
     configure: Callable[[Path], list[str]]
+    checkout: Path | None = None
 
 
 def dockerd_options(folder: Path) -> list[str]:
@@ -57,7 +61,7 @@ def dockerd_options(folder: Path) -> list[str]:
 
 def ishmael(name: str, checkout: Path) -> Contestant:
     command = ["env", "-C", str(checkout), f"{checkout}/.venv/bin/python", "-m", "engine"]
-    return Contestant(name, lambda folder: [*command, *dockerd_options(folder)])
+    return Contestant(name, lambda folder: [*command, *dockerd_options(folder)], checkout)
 
 
 def dockerd(program: str | Path) -> Contestant:
@@ -131,15 +135,36 @@ class Engine:
 
     def __init__(self, contestant: Contestant, host: Host) -> None:
         self.name = contestant.name
-        self.has_buildkit = not self.name.startswith("podman")
+        self.checkout = contestant.checkout
+        self.is_podman = self.name.startswith("podman")
         self.host = host
         self.api = Client(host.folder / SOCKET)
         self.versions: dict[str, str] = {}
         self._command = contestant.configure(host.folder)
-        self._cli_config = host.folder / "cli"
-        (self._cli_config / "cli-plugins").mkdir(parents=True)
-        for name, path in find_plugins().items():
-            (self._cli_config / "cli-plugins" / name).symlink_to(path)
+        self._environment = self._install_clients()
+
+    def _install_clients(self) -> dict[str, str]:
+        """Give the CLI the plugins that a user of this engine has, and return the clients' environment."""
+        folder = self.host.folder
+        for config in ("cli", "bare-cli"):
+            (folder / config / "cli-plugins").mkdir(parents=True)
+            for name, path in find_plugins().items():
+                (folder / config / "cli-plugins" / name).symlink_to(path)
+        (folder / "bin").mkdir()
+        (folder / "bin/docker").symlink_to(find_cli().program)
+        if self.checkout:
+            write_cli_plugins(folder / "cli", self.checkout)
+            (folder / "bin/restic").symlink_to(TOOLS / "restic")
+            (folder / "bin/replay").symlink_to(self.checkout / ".venv/bin/replay")
+        return {
+            "PATH": f"{folder}/bin:{os.environ['PATH']}",
+            "DOCKER_CONFIG": f"{folder}/cli",
+            "DOCKER_HOST": f"unix://{self.api.socket_path}",
+            "DOCKER_BUILDKIT": str(int(not self.is_podman)),
+            "COMPOSE_PROJECT_NAME": "bench",
+            "IMAGE": IMAGE,
+            "IN_HOST": f"nsenter --net={self.host.network_namespace}",
+        }
 
     def start(self) -> None:
         """Start the daemon, and wait until it answers."""
@@ -181,14 +206,22 @@ class Engine:
 
     def docker(self, *arguments: str, timeout_s: float = TIMEOUT_S) -> str:
         """Run the docker CLI, and return its output."""
-        command = [find_cli().program, f"--config={self._cli_config}", f"--host=unix://{self.api.socket_path}"]
-        environment = {"PATH": os.environ["PATH"], "DOCKER_BUILDKIT": str(int(self.has_buildkit))}
+        return self._run(["docker", *arguments], timeout_s)
+
+    def shell(self, script: str) -> str:
+        """Run a script in the host's folder, and return its output.
+
+        `docker` and `replay` use this engine, `$IMAGE` is busybox, and `$IN_HOST` runs a program in the host's network.
+        """
+        return self._run(["sh", "-ec", script], TIMEOUT_S)
+
+    def _run(self, command: list[str], timeout_s: float) -> str:
         done = subprocess.run(
-            [*command, *arguments], env=environment, stdin=subprocess.DEVNULL, capture_output=True,
+            command, env=self._environment, cwd=self.host.folder, stdin=subprocess.DEVNULL, capture_output=True,
             text=True, timeout=timeout_s, check=False,
         )  # fmt: skip
         if done.returncode:
-            raise BenchmarkError(f"docker {arguments[0]}: {done.stderr[-500:]}")
+            raise BenchmarkError(f"{shlex.join(command)}: {done.stderr[-500:]}")
         return done.stdout.strip()
 
 

@@ -126,6 +126,10 @@ class Host:
     def _proc(self) -> Path:
         return Path(f"/proc/{self._processes[0].pid}")
 
+    @property
+    def network_namespace(self) -> Path:
+        return self._proc / "ns/net"
+
     def spawn(self, command: list[str], environment: Mapping[str, str] | None = None) -> subprocess.Popen[bytes]:
         """Start a program in the host. The returned process is its parent, and ends with it."""
         enter = ["nsenter", f"--target={self._proc.name}", f"--pid={self._proc}/ns/pid_for_children"]

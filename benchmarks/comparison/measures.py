@@ -15,13 +15,21 @@ from contextlib import suppress
 from typing import NamedTuple
 
 from benchmarks.comparison.client import IMAGE
+from benchmarks.comparison.commands import SCENES
 from benchmarks.comparison.engines import Engine
 from benchmarks.comparison.host import IDLE_PROGRAM, BenchmarkError
 from benchmarks.comparison.real_size import real_size
-from benchmarks.comparison.timing import REGISTRY, Samples, start_registry, time_ms, wait_until_idle
+from benchmarks.comparison.timing import (
+    CLIENTS,
+    REGISTRY,
+    Samples,
+    concurrently,
+    start_registry,
+    time_ms,
+    wait_until_idle,
+)
 from tests.support.images import TestImage, image_of, layer_of
 
-CLIENTS = 8
 DOCKERFILE = f"""FROM {IMAGE}
 ENV GREETING=hello
 RUN echo $GREETING >/greeting
@@ -29,12 +37,6 @@ COPY files /files
 RUN cat /files/* >/all
 CMD ["cat", "/all"]
 """
-
-
-def concurrently[T](action: Callable[[], T], count: int) -> list[T]:
-    """Do something `count` times, from eight threads."""
-    with ThreadPoolExecutor(CLIENTS) as pool:
-        return list(pool.map(lambda _: action(), range(count)))
 
 
 def list_ms(engine: Engine, expected: int, **query: str) -> float:
@@ -87,15 +89,11 @@ def binary_output(engine: Engine) -> Iterator[Samples]:
 
 
 def reads(engine: Engine) -> Iterator[Samples]:
-    running = concurrently(engine.api.start_idle, 20)
+    concurrently(engine.api.start_idle, 20)
     concurrently(lambda: engine.api.create("true"), 80)
-    for container in itertools.cycle(running):
+    while True:
         engine.api.remove(engine.api.create("true"))  # After a change, no engine can repeat its last list.
-        yield {
-            "list_ms": list_ms(engine, 100, all="1"),
-            "inspect_ms": time_ms(engine.api.request, "GET", f"/containers/{container}/json"),
-            "ping_ms": time_ms(engine.api.request, "GET", "/_ping"),
-        }
+        yield {"list_ms": list_ms(engine, 100, all="1")}
 
 
 def restart(engine: Engine) -> Iterator[Samples]:
@@ -156,7 +154,7 @@ def build(engine: Engine) -> Iterator[Samples]:
 
 def cached_build(engine: Engine) -> Iterator[Samples]:
     """Build and push on an empty engine, with every step in the cache. The CPU time includes the registry's."""
-    if not engine.has_buildkit:
+    if engine.is_podman:
         yield from itertools.repeat({})
     start_registry(engine, large=large_image())
     engine.docker("tag", IMAGE, f"{REGISTRY}/tools")
@@ -219,12 +217,14 @@ class Measure(NamedTuple):
     Attributes:
         limit_s: No further round begins after this time, which all engines share.
         warms_up: Whether one more round comes first, and is discarded.
+        steps: How often `work` yields in one round.
     """
 
     work: Callable[[Engine], Iterator[Samples]]
     rounds: int
     limit_s: float
     warms_up: bool = True
+    steps: int = 1
 
 
 MEASURES = {
@@ -243,6 +243,7 @@ MEASURES = {
     "idle-writes": Measure(functools.partial(writes, metric="idle_mb_a_day", checked_containers=0), 1, 0),
     "health-writes": Measure(functools.partial(writes, metric="health_mb_a_day", checked_containers=30), 1, 0),
     "memory": Measure(memory, 1, 0, warms_up=False),
+    **{name: Measure(scene.work, scene.rounds, 600, steps=len(scene.cases)) for name, scene in SCENES.items()},
 }
 
 

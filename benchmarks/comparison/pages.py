@@ -1,11 +1,13 @@
 """Writes the figures of README.md and docs/performance.md from the raw results."""
 
+import math
 import textwrap
 from pathlib import Path
-from statistics import median
+from statistics import geometric_mean, median
 from typing import NamedTuple
 
 from benchmarks.comparison.chart import growth_chart
+from benchmarks.comparison.commands import SCENES
 from benchmarks.comparison.results import GROWTH, ISHMAEL, EngineResults, Results
 
 ROOT = Path(__file__).parents[2]
@@ -31,8 +33,6 @@ ROWS = [
     Row("exec", "exec_ms", "Exec"),
     Row("binary-output", "binary_output_cpu_ms", "Log 50 MB of binary output: CPU time"),
     Row("reads", "list_ms", "List 100 containers"),
-    Row("reads", "inspect_ms", "Inspect a container", is_in_readme=True),
-    Row("reads", "ping_ms", "Ping"),
     Row("images", "load_ms", "Load an image of 50 MB"),
     Row("images", "pull_ms", "Pull it from a local registry"),
     Row("build", "build_ms", "Build six steps, without cache or BuildKit"),
@@ -49,6 +49,23 @@ ROWS = [
     Row("memory", "idle_mib", "Memory when idle", is_in_readme=True),
     Row("memory", "running_mib", "Memory with 20 running containers"),
 ]
+PING_TITLE = "2,000 pings on one connection"
+
+
+def _scene_rows(*, is_own: bool) -> list[Row]:
+    return [
+        Row(name, case.title, case.title, is_in_readme=case.title == PING_TITLE)
+        for name, scene in SCENES.items()
+        if scene.is_own == is_own
+        for case in scene.cases
+    ]
+
+
+ROWS += _scene_rows(is_own=False)
+OWN_ROWS = _scene_rows(is_own=True)
+"""The first is the command with which the others are compared."""
+NOT_TIMES = ("_mib", "_mb_a_day")
+SLOWER_BELOW = 0.9
 GROWTH_TITLES = {"start_ms": "Start one more", "list_ms": "List", "memory_mib": "Memory"}
 
 
@@ -76,16 +93,58 @@ def cells(metric: str, samples: list[list[float] | str]) -> list[str]:
     return [f"**{text}**" if len(numbers) > 1 and text == quantity(best, metric) else text for text in texts]
 
 
+def ratio(results: Results, row: Row) -> float | None:
+    """Return how many times better Ishmael is than the first peer; None if a figure is missing or zero."""
+    engines = list(results.engines.values())[:2]
+    medians = [median(engine.samples.get(row.metric, [0])) for engine in engines if row.measure not in engine.failures]
+    if len(medians) < 2 or not all(medians):
+        return None
+    ours, theirs = medians
+    return ours / theirs if row.metric.endswith("_per_s") else theirs / ours
+
+
+def samples_of(engine: EngineResults, row: Row) -> list[float] | str:
+    """Return an engine's samples, or the text that stands in their place."""
+    return "failed" if row.measure in engine.failures else engine.samples.get(row.metric, "")
+
+
 def measured_lines(results: Results, rows: list[Row]) -> list[list[str]]:
     lines = []
     for row in rows:
-        samples = [
-            "failed" if row.measure in engine.failures else engine.samples.get(row.metric, "")
-            for engine in results.engines.values()
-        ]
+        samples = [samples_of(engine, row) for engine in results.engines.values()]
         if any(samples):
-            lines.append([row.title, *cells(row.metric, samples)])
+            factor = ratio(results, row)
+            lines.append([row.title, *cells(row.metric, samples), f"{factor:.2f}" if factor else ""])
     return lines
+
+
+def own_table(results: Results) -> str:
+    """Return the table of the commands that dockerd lacks, after an empty line; "" if they were not measured."""
+    own_metrics = {row.metric for row in OWN_ROWS}
+    engines = {name: engine for name, engine in results.engines.items() if own_metrics & engine.samples.keys()}
+    if ISHMAEL not in engines:
+        return ""
+    base = engines[ISHMAEL].samples.get(OWN_ROWS[0].metric)
+    lines = []
+    for row in OWN_ROWS:
+        samples = [samples_of(engine, row) for engine in engines.values()]
+        factor = f"{median(samples[0]) / median(base):.1f}" if base and isinstance(samples[0], list) else ""
+        if any(samples):
+            lines.append([row.title, *cells(row.metric, samples), factor])
+    return "\n\n" + table(["Ishmael's own commands", *engines, "times `docker ps`"], lines)
+
+
+def ratios_note(results: Results) -> str:
+    """Return sentences that sum up the ratios, with a space after them; "" if there are none."""
+    factors = [factor for row in ROWS if not row.metric.endswith(NOT_TIMES) and (factor := ratio(results, row))]
+    if not factors:
+        return ""
+    slower, twice = sum(factor < SLOWER_BELOW for factor in factors), sum(factor >= 2 for factor in factors)
+    return (
+        f"The ratio is the figure of {list(results.engines)[1]} over {ISHMAEL}'s, so more is better. Of {len(factors)} "
+        f"ratios of times, {twice} are at least 2 and {slower} are below {SLOWER_BELOW}. Their geometric mean is "
+        f"{geometric_mean(factors):.2f}. "
+    )
 
 
 def growth_lines(results: Results) -> list[list[str]]:
@@ -104,13 +163,14 @@ def growth_lines(results: Results) -> list[list[str]]:
         [
             f"{title}, with {results.containers:,} running",
             *cells(metric, [samples(engine_results, metric) for engine_results in engines]),
+            "",
         ]
         for metric, title in GROWTH_TITLES.items()
     ]
 
 
-def table(results: Results, lines: list[list[str]]) -> str:
-    head = [["", *results.engines], ["---", *["--:"] * len(results.engines)]]
+def table(titles: list[str], lines: list[list[str]]) -> str:
+    head = [titles, ["---", *["--:"] * (len(titles) - 1)]]
     return "\n".join(f"| {' | '.join(line)} |" for line in head + lines)
 
 
@@ -139,9 +199,10 @@ def floor_note(results: Results) -> str:
 
 
 def full_table(results: Results) -> str:
-    body = table(results, measured_lines(results, ROWS) + growth_lines(results))
+    worst_first = sorted(ROWS, key=lambda row: ratio(results, row) or math.inf)
+    body = table(["", *results.engines, "ratio"], measured_lines(results, worst_first) + growth_lines(results))
     machine = results.machine
-    note = f"{caveat(results)}Medians; the best of each line is bold. "
+    note = f"{caveat(results)}Medians; the best of each line is bold. {ratios_note(results)}"
     if "†" in body:
         note += f"† Did not reach {results.containers:,} containers in {results.growth_seconds:g} s. "
     note += floor_note(results)
@@ -151,12 +212,12 @@ def full_table(results: Results) -> str:
         f"{machine.kernel.partition('-')[0]}, cgroup v{machine.cgroup_version} and {machine.filesystem}."
         f"{clients_note(results)}"
     )
-    return f"{body}\n\n{textwrap.fill(note, 120)}"
+    return f"{body}\n\n{textwrap.fill(note, 120)}{own_table(results)}"
 
 
 def small_table(results: Results) -> str:
     """Return the README's table."""
-    body = table(results, measured_lines(results, [row for row in ROWS if row.is_in_readme]))
+    body = table(["", *results.engines, "ratio"], measured_lines(results, [row for row in ROWS if row.is_in_readme]))
     note = f"{caveat(results)}Medians on {results.machine.cores} cores; the best of each line is bold."
     return f"{body}\n\n{textwrap.fill(note + clients_note(results), 120)}"
 

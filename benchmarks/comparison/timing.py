@@ -3,6 +3,7 @@
 import json
 import time
 from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 from benchmarks.comparison.client import TIMEOUT_S
@@ -14,6 +15,7 @@ from tests.support.servers.registry import find_tool, running_registry
 Samples = dict[str, float]
 """Values by the name of their metric, which ends with the unit."""
 
+CLIENTS = 8
 _REGISTRY_PORT = 5000
 REGISTRY = f"127.0.0.1:{_REGISTRY_PORT}"
 
@@ -22,6 +24,12 @@ def time_ms(action: Callable[..., object], *arguments: object, **keywords: objec
     began = time.perf_counter()
     action(*arguments, **keywords)
     return (time.perf_counter() - began) * 1000
+
+
+def concurrently[T](action: Callable[[], T], count: int) -> list[T]:
+    """Do something `count` times, from eight threads."""
+    with ThreadPoolExecutor(CLIENTS) as pool:
+        return list(pool.map(lambda _: action(), range(count)))
 
 
 def wait_until_idle(timeout_s: float) -> None:

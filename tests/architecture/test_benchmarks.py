@@ -40,13 +40,16 @@ def test_the_table_shows_losses_failures_and_counts_that_were_not_reached() -> N
     results = Results.read(pages.RESULTS)
     results.containers, results.growth_seconds = 1000, 60
     results.engines = {
-        ISHMAEL: EngineResults(samples={"ping_ms": [0.5, 0.6, 9], "parallel_per_s": [60]}, growth={1000: step}),
-        "slow": EngineResults(samples={"ping_ms": [0.2], "parallel_per_s": [6]}, growth={10: step, 640: step}),
+        ISHMAEL: EngineResults(samples={"parallel_per_s": [60], "list_ms": [0.5, 0.6, 9]}, growth={1000: step}),
+        "slow": EngineResults(samples={"list_ms": [0.2], "parallel_per_s": [6]}, growth={10: step, 640: step}),
         "broken": EngineResults(growth={10: step}, failures={"reads": "500", "parallel": "500", "growth": "500"}),
     }
     table = pages.full_table(results)
-    assert "| Ping | 0.60 ms | **0.20 ms** | failed |" in table
-    assert "| **60/s** | 6.0/s | failed |" in table
+    assert table.splitlines()[2:4] == [
+        "| List 100 containers | 0.60 ms | **0.20 ms** | failed | 0.33 |",
+        "| Containers run by eight clients at once | **60/s** | 6.0/s | failed | 10.00 |",
+    ]
+    assert "1 are at least 2 and 1 are below 0.9. Their geometric mean is 1.83." in table.replace("\n", " ")
     assert "| Memory, with 1,000 running | 90 MiB | 90 MiB at 640† | failed after 10 |" in table
     assert "Did not reach 1,000 containers in 60 s." in table.replace("\n", " ")
 
@@ -73,3 +76,8 @@ def test_the_soak_test_distinguishes_a_leak_from_a_growing_cache() -> None:
     leaking = [sample | {"threads": sample["seconds"]} for sample in samples[:30]]
     assert [finding.title for finding in verdict.judge(leaking) if finding.has_failed] == ["Threads"]
     assert len(ElementTree.fromstring(soak_chart(samples)).findall(".//{*}polyline")) == len(verdict.MEASURES)
+
+
+def test_no_two_lines_of_the_table_share_their_samples() -> None:
+    metrics = [row.metric for row in (*pages.ROWS, *pages.OWN_ROWS)]
+    assert sorted(metrics) == sorted(set(metrics))

@@ -18,6 +18,7 @@ def other_build(folder: Path) -> Path:
         return Path(FORMER).resolve()
     for package in ("engine", "replay"):
         shutil.copytree(ROOT / package, folder / package)
+    shutil.copy(ROOT / "pyproject.toml", folder)
     with (folder / "engine/drivers/linux/supervisor/loop.py").open("a") as source:
         source.write("# another build\n")
     return folder
