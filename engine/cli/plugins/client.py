@@ -11,6 +11,7 @@ import select
 import shutil
 import socket
 import subprocess
+import time
 import weakref
 from collections.abc import Generator, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
@@ -21,6 +22,8 @@ from urllib.parse import urlencode
 from engine.cli.plugins.credentials import registry_headers
 
 DIALER_EXIT_S = 5.0
+IDLE_S_MAX = 2.0
+"""A connection that was idle for longer is not reused, because a router on the way may have dropped it in silence."""
 
 Query = Mapping[str, str | bool | Sequence[str]]
 """Empty and false values are left out, and a list repeats its key."""
@@ -155,6 +158,7 @@ class Client:
             raise ConnectionLostError(connection.complaint() or "The connection to the engine was lost.") from error
         finally:
             if connection.is_reusable:
+                connection.idle_since = time.monotonic()
                 self._idle.append(connection)
             else:
                 connection.hang_up()
@@ -174,6 +178,7 @@ class _Connection(http.client.HTTPConnection):
     def __init__(self, dialer_command: Sequence[str]) -> None:
         super().__init__("localhost")
         self.is_reusable = False
+        self.idle_since = 0.0
         self.sock, theirs = socket.socketpair()
         with theirs:
             fd = theirs.fileno()
@@ -185,7 +190,8 @@ class _Connection(http.client.HTTPConnection):
         """Return whether an idle connection can take a request. A forked process must not use its parent's."""
         poll = select.poll()
         poll.register(self.sock, select.POLLIN)
-        return self._owner == os.getpid() and not poll.poll(0)
+        is_recent = time.monotonic() - self.idle_since < IDLE_S_MAX
+        return self._owner == os.getpid() and is_recent and not poll.poll(0)
 
     def complaint(self) -> str:
         """Return what the dialer has printed before it exited."""

@@ -43,7 +43,8 @@ def test_metadata_is_answered_without_importing_the_plugin_or_a_library(name: st
 
 
 @pytest.fixture
-def client(tmp_path: Path) -> Client:
+def client(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Client:
+    monkeypatch.setattr("engine.cli.plugins.client.IDLE_S_MAX", 3600)
     (tmp_path / "dialer.py").write_text(DIALER)
     return Client(sys.executable, [str(tmp_path / "dialer.py")])
 
@@ -54,6 +55,13 @@ def test_requests_share_one_dialer_until_it_ends(client: Client) -> None:
     os.kill(first, 9)
     os.waitid(os.P_PID, first, os.WEXITED | os.WNOWAIT)
     assert client.json("GET", "/c") != first
+
+
+def test_a_connection_that_was_idle_for_too_long_is_ended(client: Client, monkeypatch: pytest.MonkeyPatch) -> None:
+    first = client.json("GET", "/a")
+    monkeypatch.setattr("engine.cli.plugins.client.IDLE_S_MAX", 0)
+    assert client.json("GET", "/b") != first
+    assert not Path(f"/proc/{first}").exists()
 
 
 def test_a_connection_with_an_unread_response_is_neither_shared_nor_used_again(client: Client) -> None:
