@@ -22,6 +22,7 @@ from engine.api.serializers.services import ServiceSerializer
 from engine.api.tasks.client import Reply, exchange
 from engine.drivers.interfaces.peers import PeerGone
 from engine.eventlog.store import StateStore
+from engine.lib.concurrency.caches import Cache
 from engine.lib.concurrency.waiting import until_first
 from engine.lib.errors import DriverError, ErrorKind, Reason, Rejected
 from engine.lib.gocompat import regexp
@@ -34,6 +35,9 @@ FRAME_HEADER_BYTES, FRAME_BYTES_MAX = 8, 16 << 20
 _EXEC_ID = regexp.compile(r"[0-9a-f]{64}")
 _HEADER_VALUE = regexp.compile(r"[!-~]+")
 
+_INTERRUPTED_BYTES_MAX = 1 << 20
+"""A client need not inspect its exec, so the oldest entries are dropped."""
+
 
 class TaskForwarder:
     """Answers the requests of `TASK_ACTIONS` that name nothing on this node."""
@@ -42,7 +46,7 @@ class TaskForwarder:
         self.manager = manager
         self._local_execs = local_execs
         self._execs = TaskExecs(store, manager)
-        self._interrupted: set[str] = set()
+        self._interrupted = Cache[str, bool](_INTERRUPTED_BYTES_MAX)
         """Execs whose terminal was lost. A raw stream has no frame for an error, so the next inspection fails."""
 
     async def answer(self, request: EngineRequest, reference: str) -> Response | None:
@@ -54,8 +58,8 @@ class TaskForwarder:
         if request.action == INSPECT and task.id.startswith(reference):
             return await self._inspect_by_task_id(request, task)
         await request.authorize(SWARM_EXEC)
-        if request.action == "exec.inspect" and reference in self._interrupted:
-            self._interrupted.remove(reference)
+        if request.action == "exec.inspect" and self._interrupted.get(reference):
+            self._interrupted.discard(reference)
             raise Rejected(Reason.UNAVAILABLE, f"the connection to the node of task {task.id} was lost")
         reply = await self._forward(request, task, reference if is_exec else container_of(task.id))
         if reply.status == HTTPStatus.SWITCHING_PROTOCOLS:
@@ -110,7 +114,8 @@ class TaskForwarder:
                     try:
                         await _relay(client, connection, reply.output, is_raw=is_raw)
                     except PeerGone as error:
-                        self._interrupted.update([key] if is_raw else [])
+                        if is_raw:
+                            self._interrupted.add(key, True)
                         raise _unavailable(task, error) from error
             elif request.action == CREATE_EXEC and reply.status < HTTPStatus.BAD_REQUEST:
                 await self._execs.add(ExecID(_id_in(reply)), task, cause)
