@@ -64,7 +64,7 @@ test-all: setup ## Run the checks and all tests (root, 30 to 50 minutes)
 trial: $(if $(NAME),setup,$(PYTHON_TO_FETCH)) ## List the long trials, or run one with NAME=crash MINUTES=30
 	@$(PYTHON) -m scripts.trial $(NAME)
 
-bench: setup tools ## Measure Ishmael beside dockerd and podman (root, 25 minutes)
+bench: setup tools ## Measure Ishmael beside dockerd and podman (root, 40 minutes)
 	$(BIN)/python -m benchmarks.comparison $(BENCH)
 
 docs: setup ## Generate the reference, and build the site in build/site
