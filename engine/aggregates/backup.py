@@ -279,7 +279,10 @@ def decide(state: BackupState, command: BackupCommands) -> tuple[Event, ...]:
 
 def _restore(state: BackupState, key: str) -> Restore:
     if state.restore is None or state.restore.key != key:
-        raise Rejected(Reason.CONFLICT, f"this restore of {state.project} was reset, or another one has begun")
+        raise Rejected(
+            Reason.CONFLICT,
+            f"this restore of {state.project} was cancelled with `docker backup reset`, or another restore has begun",
+        )
     return state.restore
 
 

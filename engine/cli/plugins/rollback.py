@@ -88,14 +88,14 @@ def _print_plan(project: str, plan: Mapping[str, Any]) -> None:
     upgrade = f"upgrade {plan['Number']}, which began {ago(plan['BeganAt']).lower()}"
     if plan["IsAbort"]:
         data = " If the new version has started, the data is rolled back too." if plan["Restored"] else ""
-        say(f"A rollback of {project} aborts {upgrade}.{data}")
+        say(f"A rollback of {project} aborts {upgrade} and is still in progress.{data}")
         return
     say(f"A rollback of {project} to before {upgrade}, will:")
     for action in plan["Actions"]:
         say(f"  {action}")
     for snapshot in plan["Restored"]:
         kind = "folder" if snapshot["Volume"].startswith("/") else "volume"
-        say(f"  restore {kind} {snapshot['Volume']} to its state of {ago(snapshot['TakenAt']).lower()}")
+        say(f"  restore {kind} {snapshot['Volume']} from the snapshot taken {ago(snapshot['TakenAt']).lower()}")
     if not plan["Restored"]:
         say("  leave the data as it is")
     print_warnings(plan["Warnings"])
@@ -111,7 +111,7 @@ PLUGIN = Command(
     _run,
     (
         Argument("project", "a Compose project", "PROJECT", "?", _projects),
-        Argument("--with-data", "also restore the data, as it was before that upgrade"),
+        Argument("--with-data", "also restore the volumes and folders as they were before the upgrade"),
         Argument("--to", "roll back this upgrade and all later ones; --list shows the numbers", "NUMBER"),
         Argument(
             "-f --force",

@@ -269,7 +269,9 @@ def _prepare(client: Client, compose: Compose, arguments: Namespace, name: str) 
     """Read the files for a person's run. They may have changed during the wait for the lock. Raises CommandError."""
     model = compose.model()
     if model["name"] != name:
-        raise CommandError(f"The Compose file no longer names the project {name}. Try again.")
+        raise CommandError(
+            f"The project's name in the Compose file has just changed, and is no longer {name}. Try again."
+        )
     check_same_deployment(client, compose, arguments, name)
     folder, files = files_of_run(compose, arguments)
     frozen = FrozenCompose(client, arguments, model, folder, compose.inactive_services(model))
@@ -362,12 +364,12 @@ PLUGIN = Command(
         Argument("--except", "with --all: leave this project or container alone", "NAME", "*"),
         Argument(
             "--container",
-            "like --all, but only for this container and its project; --all includes it from then on",
+            "update this container and its project without a Compose file; later runs of --all then update it too",
             "NAME",
         ),
         Argument("--force-recreate", "recreate the containers, even if nothing has changed"),
         Argument("--build", "build all images that the Compose file builds"),
-        Argument("--pull", "`missing`: pull only the images that are not on the host", "POLICY"),
+        Argument("--pull", "with the value `missing`, pull only the images that are not on this host", "POLICY"),
         Argument(
             "--timeout", "how long to wait for the new version to work before the upgrade fails, such as 1h", "DURATION"
         ),
@@ -375,8 +377,8 @@ PLUGIN = Command(
         Argument("--no-rollback", "do not roll back if the upgrade fails"),
         Argument(
             "--retry",
-            "deploy a version that was rolled back, "
-            "or confirm that SERVICE may get another volume or folder for its data",
+            "deploy a version even if it was rolled back before; "
+            "with SERVICE, also let that service switch to a different volume or folder for its data",
         ),
         Argument("--remove-orphans", "remove the containers of services that are no longer in the Compose file"),
         Argument("--dry-run", "only look for new images, run the checks, and print what would change"),

@@ -30,7 +30,8 @@ def describe(inventory: Inventory) -> Iterator[str]:
         missing = (entry for entries in trees.values() for entry in entries if not entry.exists)
         unsaved += (f"{entry.name} (it does not exist)" for entry in missing)
     if unsaved:
-        yield f"Not saved: {', '.join(sorted(unsaved))}."
+        heading = "A rollback will not restore this data, which is not in the snapshot" if is_upgrade else "Not saved"
+        yield f"{heading}: {', '.join(sorted(unsaved))}."
 
 
 def with_reason(entry: Entry) -> str:

@@ -77,7 +77,11 @@ class RunLocks:
         """Note a sign of life from the holder of a lock, and return the lock."""
         lock = self._by_project.get(project)
         if lock is None or lock.lock_id != lock_id:
-            raise Rejected(Reason.CONFLICT, f"this command has lost its lock on the project {project}: try again")
+            raise Rejected(
+                Reason.CONFLICT,
+                "this command has lost contact with the engine, "
+                f"so the project {project} is no longer reserved for it: try again",
+            )
         lock.heard_at = trio.current_time()
         return lock
 

@@ -161,7 +161,11 @@ class RollbackRehearsal:
                     name = other.name or short(other.container_id)
                     problem = "was removed" if other.status in (Status.REMOVED, Status.ABSENT) else "is not running"
                     problem = "the rollback would remove" if other.alive else problem
-                    raise Rejected(Reason.CONFLICT, f"{state.name} needs {name}, which {problem}")
+                    raise Rejected(
+                        Reason.CONFLICT,
+                        f"{state.name} shares the network or another namespace "
+                        f"of the container {name}, which {problem}",
+                    )
 
     async def _check_policy(self, restored: Iterable[ContainerState], rehearsal: Rehearsal) -> None:
         """Check the images that the restored containers would run or mount."""

@@ -177,7 +177,8 @@ class RollbackWorkflow:
         failure = (await self._observer.verdict(state.project, check)).failure
         saved = [candidate for candidate in views.snapshots.all_ready() if candidate.name.startswith(rollback.keep_as)]
         notes = [
-            f"What the host wrote while the engine was down is in the snapshot {snapshot.reference}."
+            "The engine was down during the rollback. "
+            f"Files that were changed in that time are kept in the snapshot {snapshot.reference}."
             for snapshot in saved
             if snapshot.name.startswith(rollback.keep_as + RESUMED) and snapshot.volume in rollback.restored_volumes
         ]
@@ -226,7 +227,10 @@ class RollbackWorkflow:
         except Rejected as error:
             return [
                 error.message,
-                *(f"the former data is in the snapshot {reference} for seven days" for reference in replaced),
+                *(
+                    f"the data from before the rollback is kept in the snapshot {reference} for seven days"
+                    for reference in replaced
+                ),
             ]
         try:
             await _with_retries(partial(self._restore, rollback.former, cause))

@@ -272,7 +272,7 @@ class UpgradeRuns:
         """
         session = self._sessions.by_token(token)
         if session.project != project:
-            raise Rejected(Reason.CONFLICT, f"that token is not for the project {project}")
+            raise Rejected(Reason.CONFLICT, f"this request belongs to the upgrade of another project, not {project}")
         session.end_step(exit_code, failed_hook)
 
     async def outcome(self, project: str) -> Outcome:

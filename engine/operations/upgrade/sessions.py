@@ -182,7 +182,9 @@ class Session:
 
     def end_step(self, exit_code: int, failed_hook: str) -> None:
         if (step_run := self.step_run) is None:
-            raise Rejected(Reason.CONFLICT, f"the upgrade of {self.project} does not wait for a command")
+            raise Rejected(
+                Reason.CONFLICT, f"the upgrade of {self.project} is not waiting for the result of a Compose command"
+            )
         if step_run.step is Step.STOP:
             self._enter(Phase.SAVING)
         else:
@@ -214,7 +216,11 @@ class Session:
     def abort(self, *, with_data: bool) -> None:
         """Fail the upgrade for `docker rollback`, so that it is rolled back whatever its options say."""
         if self._phase is Phase.PASSED:
-            raise Rejected(Reason.CONFLICT, f"the upgrade of {self.project} has just passed its check: try again")
+            raise Rejected(
+                Reason.CONFLICT,
+                f"the upgrade of {self.project} has just succeeded and cannot be aborted: "
+                "run the command again to roll it back",
+            )
         self.fail(_ABORTED)
         self._enter(Phase.ABORTED_WITH_DATA if with_data else Phase.ABORTED)
 
@@ -279,7 +285,7 @@ class Sessions:
                 cause = f"{container.name} would write to {data.name}, which is not covered by the snapshot"
                 session.fail(
                     Failure(
-                        cause=f"{cause}. To have it covered, also mount it in a service of the Compose file",
+                        cause=f"{cause}. To include it in the snapshot, also mount it in a service of the Compose file",
                         is_interruption=True,
                     )
                 )

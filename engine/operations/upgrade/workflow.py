@@ -148,7 +148,7 @@ class UpgradeWorkflow:
             what = "The snapshot cannot be taken" if session.phase is Phase.SAVING else "The engine has failed"
             session.fail(Failure(cause=f"{what}: {error.message}", is_interruption=True))
         except Exception:
-            session.fail(Failure(cause="The engine has failed. Its log says why", is_interruption=True))
+            session.fail(Failure(cause="The engine had an internal error. See the engine's log", is_interruption=True))
             raise
 
     async def _save(self, session: Session, upgrade: Upgrade) -> None:

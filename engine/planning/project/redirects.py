@@ -44,7 +44,7 @@ class Redirect(NamedTuple):
         return printable(
             f"the bind source {self.source} no longer leads to {self.earlier_path}: {self.link.path} is now a link to "
             f"{self.link.target}, and container {self.writer} could have made it. Remove the link. If you have made it "
-            "yourself, create the container anew, which accepts it"
+            "yourself, recreate the container to accept the link"
         )
 
 

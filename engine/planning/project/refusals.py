@@ -69,8 +69,8 @@ def _ways_to_save(inventory: Inventory, entry: Entry) -> Iterator[str]:
             label = _label(inventory, mount.service, include=[mount.path], leave_out=())
             yield f"give {mount.owner} the label `{label}` to include it in the snapshot"
         label = _label(inventory, mount.service, include=(), leave_out=[mount.path])
-        caution = " while in use, which is not safe for a database" if entry.is_writable else ""
-        yield f"give {mount.owner} the label `{label}` to have it copied{caution}"
+        caution = " while it is in use, which is not safe for a database" if entry.is_writable else ""
+        yield f"give {mount.owner} the label `{label}` to back it up without a snapshot{caution}"
 
 
 def _with_labels(inventory: Inventory, service: str, obstacles: dict[str, Obstacle]) -> Omission:

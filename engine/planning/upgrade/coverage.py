@@ -96,7 +96,7 @@ def coverage_of(
         )
     # A new job must not migrate the data of a service that stays as it is.
     for name in awaited_jobs(containers, by=reasons).difference(reasons):
-        reasons[name] = ("the service that waits for it to complete is not updated", "")
+        reasons[name] = ("it is a one-time job for another service, which is not updated", "")
     label = "{}" if project.startswith(LONE_PREFIX) else f"{project}/{{}}"
     uncovered = [Uncovered(label.format(name), *reasons[name]) for name in sorted(reasons)]
     services = {
@@ -139,7 +139,11 @@ def _obstacle(
     if any(state.host.auto_remove for state in running):
         return Uncovered(name, "it was started with `--rm`")
     if Gap.HOOK in gaps or (record and record.has_hooks):
-        return Uncovered(name, "it has a hook, which only Compose can run", "Update it with `docker upgrade`.")
+        return Uncovered(
+            name,
+            "it has a hook such as `post_start` or `pre_stop`, which only Compose can run",
+            "Update it with `docker upgrade`.",
+        )
     has_consent = bool(record) or (name == project and any(map(_has_policy, running)))
     if Gap.FILES in gaps:
         remedy = "Recreate the container, and mount those files if it still needs them."

@@ -108,8 +108,8 @@ def exposed_by(project: str, state: UpgradeState, services: Collection[str]) -> 
 def about_other_projects(exposed: Collection[str]) -> Omission:
     """Return the counterpart of `exposed_by`, for the project that was upgraded."""
     text = (
-        f"This upgrade has moved an image tag that is shared with {listed(exposed)}. "
-        "A plain `docker compose up` there would now deploy a version that was rolled back before"
+        f"This upgrade has moved an image tag that other projects also use: {listed(exposed)}. "
+        "In those projects, a plain `docker compose up` would now deploy a version that was rolled back before"
     )
     advice = shell.message(t"See `docker why {min(exposed)}`.")
     return Omission(key="exposed elsewhere", text=text, advice=advice, is_warning=False)
@@ -162,8 +162,12 @@ def without_upgrade(
     Webhooks send it (`is_news`) only if it has a warning that the previous outcome did not have. `pinned` are
     the services whose image never gets an update.
     """
-    up_to_date = f"is up to date, with pinned images for {listed(pinned)}" if pinned else "is up to date"
-    result = "was not updated" if reasons else "has no update" if troubles else up_to_date
+    up_to_date = (
+        f"is up to date, but the images of {listed(pinned)} are pinned to a fixed version"
+        if pinned
+        else "is up to date"
+    )
+    result = "was not updated" if reasons else "has no new version to deploy" if troubles else up_to_date
     omissions = (*reasons, *about_troubles(troubles))
     outcome = _outcome(state.project, [f"{state.project} {result}."], [], omissions, state.breakage)
     is_news = any(reason.is_warning and reason.key not in state.outcome.reasons for reason in reasons)
@@ -291,7 +295,7 @@ def not_rolled_back(state: UpgradeState, errors: Sequence[str]) -> tuple[Outcome
     facts.append(
         f"Returning to the newer version has failed too: {'; '.join(errors)}."
         if errors
-        else "The rollback's changes were undone."
+        else "The project is back as it was before the rollback."
     )
     if state.open and rollback.failure:
         breakage = breakage_of(
@@ -317,7 +321,7 @@ def rolled_back(state: UpgradeState, breakage: Failure | None, facts: RollbackFa
     data = list(about_data(state, upgrade, facts.other_writers))
     details = [*rollback.warnings, *facts.notes]
     if rollback.held_versions:
-        details.append("`docker upgrade` now skips the new version, until there is another or you use `--retry`.")
+        details.append("`docker upgrade` now skips the version that was rolled back. To try it again, add `--retry`.")
     if failure is None or upgrade is None:
         result = f"{project} was rolled back" + (f" to before upgrade {upgrade.number}." if upgrade else ".")
         outcome = _outcome(project, [result, *data], list(_about_lost_writes(state)), facts.omissions, breakage)
@@ -411,7 +415,7 @@ def about_data(state: UpgradeState, upgrade: Upgrade | None, other_writers: Sequ
         )
         if upgrade and upgrade.paused_services:
             yield (
-                "The data of these services was also rolled back, although they had no update: "
+                "The data of these services was also rolled back, although they were not updated: "
                 f"{listed(upgrade.paused_services)}."
             )
         if other_writers:
@@ -452,8 +456,12 @@ def _outcome(
     steps = [*advice, *(omission.advice for omission in shown if omission.advice)]
     exit_code = max((omission.exit_code for omission in omissions), default=ExitCode.SUCCESS)
     if further:
-        lines.append(f"There are {len(further)} more reasons." if len(further) > 1 else "There is one more reason.")
-        steps += ["See the other reasons."] if any(omission.advice for omission in further) else []
+        lines.append(f"There are {len(further)} more messages." if len(further) > 1 else "There is one more message.")
+        steps += (
+            ["Read the other messages in the output of `docker upgrade`."]
+            if any(omission.advice for omission in further)
+            else []
+        )
     if breakage:
         lines.append(f"An earlier error is still unresolved. {breakage.cause}.")
         steps.insert(0, breakage.remedy)

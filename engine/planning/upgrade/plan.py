@@ -438,7 +438,7 @@ class UpgradePlan:
                 if is_awaited and any(
                     self._baseline(deployed) in _UNWELL for deployed in self._deployed.get(other, ())
                 ):
-                    text = f"{subject} {name} depends on {other}, which is unhealthy and has no update"
+                    text = f"{subject} {name} depends on {other}, which is unhealthy and has no new version"
                     yield refusal(f"unhealthy {other}", text, f"Repair {other}. `docker why` shows what is wrong.")
 
     def _is_exposed(self, name: str) -> bool:
@@ -472,7 +472,7 @@ class UpgradePlan:
         request = self._request
         if (request.retry and name in (*request.only, request.named_service)) or not self._wanted[name].replicas:
             return
-        check = "Check the Compose file, and variables such as HOME."
+        check = "Check the mounts in the Compose file, and the variables in their paths, such as HOME."
         retry = t"{self.command} --retry {name:operand}"
         if request.is_from_recipes:
             check = "Read the release notes of the new image."
@@ -480,7 +480,7 @@ class UpgradePlan:
         for entry in self._facts.inventory:
             is_mounted = any(mount.service == name and mount.is_writable for mount in entry.mounts)
             if entry.category is Category.PARTIAL_FILE and entry.obstacle is not None and is_mounted:
-                text = f"{subject} a new container would lack a part of the data in {entry.name}"
+                text = f"{subject} a part of the data in {entry.name} would be lost when the container is recreated"
                 advice = shell.message(
                     t"{entry.obstacle.problem}. To upgrade anyway and lose that part, run `{retry}`."
                 )
@@ -639,7 +639,10 @@ class UpgradePlan:
         for name in (name for name in self._orphaned if name not in self.changes):
             written = self._mounted_by([name], writable=True)
             if data := next((data for data in written if any(overlap(data, other) for other in shared)), None):
-                text = f"{name} is no longer in the Compose file, and a new service would share {data.name} with it"
+                text = (
+                    f"{name} is no longer in the Compose file, but its container can write to {data.name}, "
+                    "which a new service would use too"
+                )
                 yield refusal(
                     f"orphan {name}", text, shell.message(t"Remove {name} with `{self.command} --remove-orphans`.")
                 )

@@ -176,8 +176,10 @@ def actions(rollback: Rollback, removals: Removals, running: Sequence[ContainerS
         if present is None or state is None:
             image = short(member.images[0].removeprefix("sha256:"))
             is_same_image = present is not None and present.images == member.images
-            how = "its former settings" if is_same_image else f"the image {image}"
-            yield f"replace {member.name} by the container with {how}" if present else f"restore {member.name}"
+            how = "the previous settings" if is_same_image else f"the image {image}"
+            yield (
+                f"replace {member.name} with the old container that has {how}" if present else f"restore {member.name}"
+            )
         elif state.container_id in running_ids and (is_stopped(state) or state in removals.stop):
             yield f"{'start' if is_stopped(state) else 'restart'} {member.name}"
         elif state in removals.stop:
@@ -201,10 +203,17 @@ def warnings(rollback: Rollback, removals: Removals, views: Views) -> Iterator[s
     for member in rollback.wanted:
         for volume in filter(None, map(views.volumes.get, member.volumes)):
             if volume.created_at != member.volumes[volume.name] and volume.name not in rollback.restored_volumes:
-                yield f"The volume {volume.name} was removed and created again after that upgrade."
+                yield (
+                    f"The volume {volume.name} was removed and created again after the upgrade, "
+                    "so it may not have the data that the old version used."
+                )
         old, new = (_sources(state) for state in (state_of(member, views), present.get(member.role)))
         for path in sorted(path for path in old.keys() & new.keys() if old[path] != new[path]):
-            yield f"{path} of {member.name} is mounted from {old[path]} again. The newer data stays in {new[path]}."
+            yield (
+                f"After the rollback, the container {member.name} mounts {old[path]} at {path}, "
+                "as it did before the upgrade. "
+                f"The data that the new version wrote stays in {new[path]}, which is no longer mounted there."
+            )
 
 
 def _sources(state: ContainerState | None) -> dict[str, str]:

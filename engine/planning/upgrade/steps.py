@@ -142,7 +142,10 @@ def restores(wanted: Sequence[Member], views: Views) -> tuple[KeptState, ...]:
         if views.containers.get(member.container_id) is not None:
             continue
         if views.containers.named(member.name) is not None:
-            raise Rejected(Reason.CONFLICT, f"another container has the name {member.name}")
+            raise Rejected(
+                Reason.CONFLICT,
+                f"another container has the name {member.name}; rename or remove that container, and try again",
+            )
         missing: list[ObjectKey] = [(ObjectKind.CONTAINER, member.container_id)]
         missing += [(ObjectKind.VOLUME, name) for name in member.volumes if views.volumes.get(name) is None]
         missing += [(ObjectKind.IMAGE, image_id) for image_id in member.images if views.images.get(image_id) is None]

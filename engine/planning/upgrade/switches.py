@@ -66,12 +66,12 @@ def danger_of(switch: Switch, empty: Collection[str]) -> str:
     is_written = old.category in (Category.WRITABLE, Category.PARTIAL_FILE) and any(m.is_writable for m in old.mounts)
     had_files = old.category is not Category.NO_DATA and old.source not in empty
     if new is not None and new.source in empty and (is_written or had_files):
-        return f"{service} would start with an empty {path}, from {new.name} instead of {old.name}"
+        return f"{service} would start with an empty {path}: it would mount {new.name} there instead of {old.name}"
     if not is_written:
         return ""
     if new is not None:
-        return f"{path} of {service} would be mounted from {new.name} instead of {old.name}"
+        return f"{service} would mount {new.name} at {path} instead of {old.name}, which has its data"
     if outer is not None:
-        return f"{path} of {service} would come from inside {outer.name} instead of {old.name}"
+        return f"{service} would no longer mount {old.name} at {path}, and would see a part of {outer.name} there"
     state = "without" if old.kind is Kind.FILE else "with an empty"
     return f"{service} would start {state} {path}, because {old.name} is no longer mounted there"

@@ -168,6 +168,6 @@ def forgetting_warnings(records: Iterable[KeptState], views: Views) -> Iterator[
         is_ending = not has_containers(state, views) and views.kept.of_scope(state.scope).keys() <= forgotten
         if is_ending and (snapshots := ", ".join(filter(views.snapshots.ready, snapshots_of(state)))):
             yield (
-                f"without its last containers, {state.project} can no longer be rolled back, "
+                f"once its last removed containers are deleted for good, {state.project} can no longer be rolled back, "
                 f"so these snapshots of its upgrades are no longer kept: {snapshots}"
             )

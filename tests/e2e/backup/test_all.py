@@ -82,7 +82,7 @@ def test_a_restore_goes_on_past_a_refused_project_and_a_tag_with_two_images(site
         new.write("writer/notes", "mine")
         output = new.run(f"{RESTORE} --start", 1)
         assert sorted(new.run("docker ps --format '{{.Names}}'").split()) == ["first-app-1", "second-app-1"]
-        assert "data comes from the backup of writer, which is not restored" in output
+        assert "data was not restored, because it is in the backup of writer, which could not be restored" in output
         assert "the name app already refers to a different image" in output and new.run("ls writer") == "notes\n"
         new.run("mv writer aside; RESTIC_CACHE_DIR=$PWD/cache docker backup --all")  # It has the old host's name.
         new.run(f"{RESTORE} --start")

@@ -45,7 +45,7 @@ def test_the_last_good_backups_outlast_the_nights_after_a_move_and_with_an_overs
         for name in ("shop", "films")
     )
     output = server.run(f"docker backup restore --all --yes --start --backup {good_shop} --backup {newest_films}", 1)
-    assert "library has no files, and is not in the backup" in output
+    assert "library is not in the backup, and is empty or missing" in output
     assert server.run("docker ps --format '{{.Names}}'; cat shop/data/orders films/db/rows").split() == [
         "shop-app-1", "order", str(day),
     ]  # fmt: skip
@@ -68,7 +68,7 @@ def test_other_data_begins_a_new_group_with_a_warning_until_a_reset(server: Serv
     server.deploy("shop", {"app": service(WRITING, volumes=["./data:/data", "db:/db"])}, volumes={"db": {}})
     server.run("docker exec shop-app-1 sh -c 'echo order | tee /data/orders /db/orders'; cd shop; docker backup")
     server.run(f"cd shop; docker compose down; {mistake}; docker compose up -d || true")
-    assert "would lack the earlier data" in server.run("cd shop; docker backup --dry-run || true")
+    assert "would lack the files that have disappeared" in server.run("cd shop; docker backup --dry-run || true")
     assert "is complete" not in server.run("cd shop; docker backup || true")
     assert "is missing from the latest backup of shop" in server.conditions()["shop"] and server.groups("shop") == [
         1,
@@ -108,7 +108,7 @@ def test_the_warning_ends_when_the_former_folder_is_back(server: Server, reset: 
 def test_a_folder_that_is_emptied_again_and_again_warns_once(server: Server) -> None:
     server.deploy("shop", {"app": service(volumes=["./inbox:/inbox"])})
     night = "cd shop; touch inbox/letter; docker backup; rm inbox/letter; docker backup"
-    assert "lacks the earlier data" in server.run(night)
+    assert "lacks the files that have disappeared" in server.run(night)
     assert "lacks" not in server.run(f"docker backup reset shop; {night}") and server.groups("shop") == [1, 3]
 
 
@@ -148,7 +148,7 @@ def test_a_backup_without_a_disk_of_the_last_one_begins_a_new_group(server: Serv
         server.run("cd shop; docker backup; docker compose stop")
     finally:
         server.run(f"umount {disk}")
-    assert "lacks the earlier data" in server.run("cd shop; docker compose start; docker backup")
+    assert "lacks the files that have disappeared" in server.run("cd shop; docker compose start; docker backup")
     assert server.groups("shop") == [1, 1]
     (good,) = server.run("docker backup ls").splitlines()[1].split()[2:3]
     output = server.run(f"docker compose -p shop down; rm -r shop disk; docker backup restore shop --backup {good}", 1)

@@ -71,7 +71,7 @@ def test_kept_folders_parents_and_links_do_not_change(tmp_path: Path) -> None:
             cd shop; docker backup; docker compose down; cd ..; rm -r shop pool
             mkdir -p disk/[films]/index; echo new | tee disk/key disk/[films]/two; chown -R 33 disk; ln -s disk pool
         """)
-        assert "[films] has files, but lacks some that the backup has" in server.run(RESTORE, 1)
+        assert "[films] already exists, but some files of the backup are missing from it" in server.run(RESTORE, 1)
         server.run("touch disk/[films]/one")
         before = describe_tree(tmp_path / "disk", times=False)
         output = server.run(RESTORE)
@@ -119,7 +119,7 @@ def test_a_network_whose_subnet_is_taken_gets_another_if_it_can(tmp_path: Path, 
         server.run("cd shop; docker backup; docker compose down; cd ..; mv shop lost; docker network rm proxy")
         server.run("docker network create --subnet 10.77.0.0/16 other")
         if settings:
-            assert "whose addresses are fixed. Remove the other network" in server.run(RESTORE, 1)
+            assert "must keep that subnet. Remove the other network" in server.run(RESTORE, 1)
             server.run("docker network rm other")
         assert ("proxy gets a new subnet" in server.run(START)) != bool(settings)
 
@@ -165,7 +165,7 @@ def test_a_removed_job_does_not_get_the_image_that_was_rolled_back(tmp_path: Pat
         report = server.run("cd shop; docker rm shop-job-1; docker backup")
         assert (
             "These images are saved in full: busybox.\n" in report
-            and "the image job (missing, or rolled back)" in report
+            and "the image job (it is not on this host, or its version was rolled back)" in report
         )
 
 
@@ -250,7 +250,7 @@ def test_a_container_gets_its_data_although_a_link_of_the_old_host_is_a_folder_h
         server.run("restic init; mkdir -p disk/srv/data; ln -s disk/srv srv; echo row > srv/data/rows")
         server.deploy("shop", {"app": service(volumes=[f"{tmp_path}/srv/data:/data"])})
         server.run("cd shop; docker backup; docker compose down; cd ..; rm -r shop disk srv; mkdir srv")
-        assert f"the data of {tmp_path}/srv/data is in {tmp_path}/disk/srv/data" in server.run(START)
+        assert f"the data that was in {tmp_path}/srv/data is now in {tmp_path}/disk/srv/data" in server.run(START)
         assert server.run("docker exec shop-app-1 cat /data/rows") == "row\n"
 
 

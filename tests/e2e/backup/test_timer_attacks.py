@@ -50,7 +50,7 @@ def test_compose_does_not_read_an_env_that_a_container_can_write(server: SharedS
     server.write("wiki/data/other.yaml", intruder(server))
     deploy(server, "./.env:/mnt")
     write_in_container(server, "/mnt", "COMPOSE_FILE=compose.yaml:data/other.yaml")
-    assert f"a container can write {server.folder}/wiki/.env" in check_nothing_is_added(server)
+    assert f"{server.folder}/wiki/.env was not read, because a container could" in check_nothing_is_added(server)
 
 
 def test_an_override_with_the_name_of_another_project_does_not_end_its_warning(server: SharedServer) -> None:
@@ -180,7 +180,7 @@ def test_a_very_long_path_in_a_shared_folder_does_not_stop_the_restore_of_anothe
     server.run(f"cd share; mkdir -p {path[:-1]}d; echo deep > {path}; docker exec docs-app-1 touch /db/rows")
     server.night()
     output = server.run("docker compose -p docs down -v; rm -r docs share; docker backup restore --yes docs", 1)
-    assert "share lacks the files whose paths are too long" in output
+    assert "share were not restored, because their paths are too long" in output
     server.run("docker backup restore --yes --start docs")
     assert server.run("docker exec docs-app-1 cat /share/film /db/rows") == "film\n"
     assert server.run(f"restic dump latest --tag project=docs {server.folder}/share/{path}") == "deep\n"
@@ -213,7 +213,7 @@ def test_a_pipe_in_place_of_the_file_of_a_stopped_project_begins_a_new_group(ser
     server.run("echo text > share")
     server.deploy("docs", {"app": service(volumes=["../share:/docs"])})
     server.run("docker backup --all; docker stop docs-app-1; mv share hidden; mkfifo share")
-    assert f"the earlier data of {server.folder}/share" in server.run("docker backup --all")
+    assert f"the files that have disappeared from {server.folder}/share" in server.run("docker backup --all")
     assert server.groups("docs") == [1, 1]
 
 

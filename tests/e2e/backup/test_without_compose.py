@@ -104,7 +104,7 @@ def test_nights_before_the_restore_is_complete_lose_nothing(site: Path, tmp_path
 
     with shared_server(site) as new, standing_in(new.engine.name):
         assert "home cannot be created" in new.run(RESTORE, 1)
-        assert "The restore of home is not complete" in new.night(code=1)
+        assert "The container home is not fully restored yet" in new.night(code=1)
         with running_registry(tmp_path, port=5000):
             new.run(RESTORE)
         new.night()

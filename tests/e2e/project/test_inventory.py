@@ -211,10 +211,12 @@ def test_a_database_with_its_log_in_the_container_is_refused_and_the_advice_keep
     script = "cp /log /db/shop.db-wal; exec 3>>/db/shop.db-wal; touch /dev/ready"
     check = {"test": "test -e /dev/ready", "interval": "200ms", "retries": 1000}
     server.deploy("shop", {"app": app("./shop.db:/db/shop.db", "./log:/log:ro", script=script, healthcheck=check)})
-    assert f"Not saved: {tmp_path}/shop/shop.db (shop-app-1 also" in server.run("cd shop; docker upgrade --dry-run")
+    assert f"not in the snapshot: {tmp_path}/shop/shop.db (shop-app-1 also" in server.run(
+        "cd shop; docker upgrade --dry-run"
+    )
     refusal = server.run("cd shop; docker backup", 1)
     edit(server, environment={"VERSION": "2"})
-    assert "a new container would lack a part of the data" in server.run("cd shop; docker upgrade", 1)
+    assert "would be lost when the container is recreated" in server.run("cd shop; docker upgrade", 1)
     assert "also writes /db/shop.db-wal" in server.run("cd shop; docker stop shop-app-1; docker backup", 1)
 
     copy = re.findall("`(for file .*?)`", refusal)[0].replace("NEW_FOLDER", "db")

@@ -131,7 +131,7 @@ def test_a_rollback_keeps_what_an_unchanged_service_had_only_in_memory(host: Sha
     host.run("shop", "upgrade")
     host.engine.cli("kill", "--signal=USR1", "shop-cache-1")
     host.publish("2", "exit 1")
-    assert "although they had no update: cache" in host.night(code=3)
+    assert "although they were not updated: cache" in host.night(code=3)
     assert host.engine.out("exec", "shop-cache-1", "cat", "/data/keys") == "50"
 
 
@@ -330,7 +330,7 @@ def test_later_versions_of_a_pinned_tag_are_told_once_and_never_deployed(host: S
     host.write("wiki/compose.yaml", {"services": {"app": host.service(image=f"{host.image}:1.2.3")}})
     host.deploy("wiki")
     for _ in range(2):
-        assert "wiki is up to date, with pinned images for app." in host.night()
+        assert "wiki is up to date, but the images of app are pinned to a fixed version." in host.night()
     news = "In wiki, app is pinned to 1.2.3; 1.4.0 and 2.0.1 are available."
     assert host.texts() == [f"`docker upgrade --all` has news.\n{news}"]
     assert (host.version("wiki"), host.warning()) == ("1.2.3", "")

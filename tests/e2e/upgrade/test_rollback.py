@@ -51,7 +51,7 @@ def prompting(site: Site, answer: bytes, exit_code: int) -> Iterator[None]:
             shown = b""
             while b"[y/N]" not in shown and (chunk := process.stdout.read1()):
                 shown += chunk
-            assert b"/db to its state of " in shown
+            assert b"/db from the snapshot taken " in shown
             yield
         finally:
             os.write(keyboard, answer)

@@ -341,7 +341,7 @@ def test_a_large_folder_is_refused_with_two_labels_that_both_work(deploy: Deploy
     site.services["db"]["labels"] = {"ishmael.snapshot": "-/data"}
     report = site.upgrade(3, "--retry")
     assert (
-        f"Not saved: {site.folder}/db (left out by the label ishmael.snapshot)." in report
+        f"not in the snapshot: {site.folder}/db (left out by the label ishmael.snapshot)." in report
         and "To do: nothing" not in report
     )
     assert site.rows == {"order", "migrated"}

@@ -96,7 +96,11 @@ def test_a_new_image_is_an_update_and_has_its_version_in_the_message(tell: Any) 
     [
         (BOTH, {"FailedPulls": {"db": "denied"}}, "the pull of db has failed: denied"),
         (BOTH, {"FailedBuilds": ["app"]}, "an image of app cannot be built"),
-        (changed(BOTH, "db", mounts=("other:/data",)), {}, f"an empty /data, from other instead of {VOLUME}"),
+        (
+            changed(BOTH, "db", mounts=("other:/data",)),
+            {},
+            f"an empty /data: it would mount other there instead of {VOLUME}",
+        ),
         (changed(BOTH, "db", mounts=()), {}, f"db would start with an empty /data, because {VOLUME} is"),
     ],
 )

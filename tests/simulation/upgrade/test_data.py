@@ -48,7 +48,7 @@ def test_the_data_of_a_service_that_does_not_change_goes_back_too(tell: Any) -> 
         async with shop.upgrading(BAD, "checking") as result:
             shop.data["pages"] = DAMAGED
         assert (result.exit_code, shop.data["pages"], shop.state("wiki").alive) == (3, ORDERS, True)
-        assert "although they had no update: wiki" in result.message
+        assert "although they were not updated: wiki" in result.message
         assert shop.world.lives.engine.store.log.state(UPGRADE, "shop").outcome.is_urgent
 
     tell(story)

@@ -16,7 +16,7 @@ from tests.simulation.upgrade.compose import changed
 from tests.simulation.upgrade.shop import BAD, DAMAGED, DAY_S, FOLDER, ORDERS, VOLUME, Shop, shop_file
 
 REPAIRED = 7
-UNDONE = "The rollback's changes were undone."
+UNDONE = "The project is back as it was before the rollback."
 WITH_DATA = "with-data=1"
 
 

@@ -40,7 +40,7 @@ def test_a_second_run_waits_until_the_first_has_been_silent_for_half_a_minute(te
         began_at = trio.current_time()
         async with locked(shop, heartbeats_s=100) as first, locked(shop, heartbeats_s=0):
             assert 130 <= trio.current_time() - began_at < 140
-            assert "has lost its lock" in (await shop.upgrade(GOOD, Lock=first)).output
+            assert "is no longer reserved for it" in (await shop.upgrade(GOOD, Lock=first)).output
 
     tell(story)
 

@@ -210,7 +210,10 @@ def test_a_project_with_a_crashing_service_is_not_called_up_to_date(tell: Any) -
         shop.crash("wiki", for_good=True)
         await trio.sleep(3)
         result = await shop.upgrade(SHOP)
-        assert result.exit_code == 1 and "shop has no update.\nwiki is crashing.\nTo do: Repair wiki." in result.message
+        assert (
+            result.exit_code == 1
+            and "shop has no new version to deploy.\nwiki is crashing.\nTo do: Repair wiki." in result.message
+        )
         assert (await shop.upgrade(GOOD, Only=["app"])).exit_code == 0
 
     tell(story)

@@ -47,7 +47,10 @@ def read_backup(restic: Restic, backups: Sequence[Stored], chosen: Stored | None
     index = restic.read_index(stored, INDEX_NAME, Index)
     groups = {backup.group: backup for backup in backups}
     if index.lost and len(groups) > 1 and not chosen:
-        problem = f"The newest backup of {stored.project} lacks the earlier data of {', '.join(index.lost)}"
+        problem = (
+            f"The newest backup of {stored.project} was made after files had disappeared "
+            f"from these volumes or folders: {', '.join(index.lost)}"
+        )
         options = (
             shell.message(t"`--backup {last.snapshot_id[:8]}`, made at {last.when}")
             for last in reversed(groups.values())
@@ -55,7 +58,7 @@ def read_backup(restic: Restic, backups: Sequence[Stored], chosen: Stored | None
         raise CommandError(
             "\n".join(
                 [
-                    f"{problem}. Older backups may still have it. "
+                    f"{problem}. Older backups may still have those files. "
                     "Choose which backup to restore, by adding one of these options (newest first):",
                     *options,
                 ]

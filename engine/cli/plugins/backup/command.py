@@ -167,12 +167,17 @@ def _list(_client: Client, _arguments: Namespace) -> None:
 def _reset(client: Client, arguments: Namespace) -> None:
     if group := client.json("DELETE", path_of(_project_or_all(arguments)))["Group"]:
         say(
-            f"The present data of {arguments.project} is accepted, and its backups continue in the group {group}. "
+            f"The warning about data that has disappeared from {arguments.project} is cleared. "
+            f"`docker backup ls` lists its new backups under the group {group}. "
             "The older backups stay in the repository until you delete them."
         )
         return
-    expected = "runs of `docker backup --all`" if arguments.all else f"a backup or a restore of {arguments.project}"
-    say(f"The engine no longer expects {expected}. The repository is unchanged.")
+    expected = (
+        "runs of `docker backup --all`"
+        if arguments.all
+        else f"backups of {arguments.project}, or about an unfinished restore"
+    )
+    say(f"The engine no longer warns about missed {expected}. No backup was deleted.")
 
 
 _PROJECT = Argument("project", "the name of a project, as `docker backup ls` shows it", "PROJECT", "?")
@@ -208,8 +213,15 @@ PLUGIN = Command(
                     "restore all projects of a host, and put the saved engine configuration next to the current one",
                 ),
                 Argument("--start", "start the containers that were running when the backup was made"),
-                Argument("--backup", "restore this backup instead of its project's last one; repeatable", "ID", "*"),
-                Argument("--host", "the host whose backup to restore, if several have such a project", "NAME"),
+                Argument(
+                    "--backup",
+                    "restore the backup with this id instead of the project's newest backup; repeatable",
+                    "ID",
+                    "*",
+                ),
+                Argument(
+                    "--host", "restore the backup that this host has made, if several hosts use the repository", "NAME"
+                ),
                 Argument("--to", "restore the project's folder to this path (default: its original path)", "FILE"),
                 Argument(
                     "--folder",
@@ -223,8 +235,8 @@ PLUGIN = Command(
         ),
         Command(
             "reset",
-            "Clear a project's warning about missing earlier data, "
-            "or else stop expecting its backups and cancel an unfinished restore",
+            "Clear the warning that data of a project has disappeared. "
+            "If there is none, stop warning about its missed backups, and cancel its unfinished restore",
             _reset,
             (_PROJECT, Argument("--all", "stop warning about missed runs of `docker backup --all`")),
         ),

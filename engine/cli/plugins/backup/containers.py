@@ -44,7 +44,8 @@ class Containers:
         for source in sorted(source for source in self._real_paths if source.startswith("/")):
             if (path := self.source_here(source)) not in (source, relocate(with_folder, source)):
                 yield (
-                    f"the data of {source} is now in {path}. Use that path when you deploy {self._index.project} again."
+                    f"the data that was in {source} is now in {path}. "
+                    f"Use the new path when you deploy {self._index.project} again."
                 )
 
     def create_volume(self, name: str) -> None:
@@ -62,7 +63,7 @@ class Containers:
             problem = f"Another network already uses the subnet of the network {name}"
             if not may_change_subnet or self._has_fixed_addresses(name):
                 remedy = f"Remove the other network, or create {name} yourself"
-                raise CommandError(f"{problem}, whose addresses are fixed. {remedy}. {error}") from error
+                raise CommandError(f"{problem}, and {name} must keep that subnet. {remedy}. {error}") from error
             self._client.post_json("/networks/create", settings | {"IPAM": None})
             print_warnings(
                 [

@@ -211,6 +211,8 @@ def _opened_folder(path: str, parents: Mapping[str, Owner]) -> Iterator[int]:
             os.close(parent)
         yield fd
     except NotADirectoryError as error:
-        raise CommandError(f"{path} cannot be written: {current} is a link or a file.") from error
+        raise CommandError(
+            f"{path} cannot be restored, because {current} is a link or a file instead of a folder."
+        ) from error
     finally:
         os.close(fd)

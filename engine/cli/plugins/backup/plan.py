@@ -277,7 +277,7 @@ def plan_restore(layout: Layout, found: Mapping[str, Found]) -> RestorePlan:
         elif present in (Found.FREE, Found.TAKEN) or (present is Found.EMPTY and place.is_only_read):
             restored.append(place)
         elif present is Found.EQUAL:
-            kept.append((place, "it equals the backup"))
+            kept.append((place, "it is the same as in the backup"))
         elif place.is_only_read and present is not Found.PARTIAL:
             kept.append((place, "it has files, and the project only reads it"))
         else:
@@ -311,7 +311,7 @@ def _refusal(place: Place, present: Found) -> str:
     name = place.destination
     problem = "exists, and may differ from the backup" if place.entry.kind is Kind.FILE else "is not empty"
     if present is Found.PARTIAL:
-        problem = "has files, but lacks some that the backup has"
+        problem = "already exists, but some files of the backup are missing from it"
     if place.entry.kind is Kind.VOLUME:
         problem = problem if present is Found.PARTIAL else "exists, and may be newer than the backup"
         return shell.message(

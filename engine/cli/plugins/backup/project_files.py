@@ -94,7 +94,7 @@ def find_files(
 def _check_not_writable(paths: Sequence[str], writable: Collection[str]) -> None:
     for path in paths:
         if any(innermost(os.path.realpath(place), writable) for place in (path, os.path.dirname(path))):
-            raise CommandError(f"a container can write {path}")
+            raise CommandError(f"{path} was not read, because a container could have changed it")
 
 
 def recorded_deployments(client: Client, rows: Sequence[Any]) -> Iterator[Deployment]:

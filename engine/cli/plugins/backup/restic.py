@@ -85,7 +85,7 @@ class Stored(NamedTuple):
     def path_named(self, name: str) -> str:
         """Return the one of `paths` that is a file with this name. Raises CommandError."""
         if not (path := next((path for path in self.paths if os.path.basename(path) == name), "")):
-            raise CommandError(f"The snapshot {self.snapshot_id[:8]} has no {name}.")
+            raise CommandError(f"The backup {self.snapshot_id[:8]} does not contain the file {name}.")
         return path
 
 
@@ -163,7 +163,7 @@ class Restic:
         try:
             return msgspec.json.decode(text, type=kind)
         except (ValueError, RecursionError) as error:
-            raise CommandError(f"The index of the backup is not valid: {error}") from error
+            raise CommandError(f"The file that lists the backup's contents is not valid: {error}") from error
 
     def files(self, snapshot_id: str, folder: str) -> Generator[str]:
         """Yield the paths that a snapshot has below a folder, except directories and names that are not UTF-8."""
@@ -195,7 +195,7 @@ class Restic:
         words += (f"--parent={parent}" for parent in earlier_ids[-1:])  # Its paths and its group may have been others.
         summary = self._transfer(namespace, [*words, *_options(excluded), "--", *paths], "Saved", interrupt)
         if not summary.get("snapshot_id"):
-            raise CommandError("restic has stored no snapshot.")
+            raise CommandError("restic has finished without storing a backup.")
         return Saved(summary["snapshot_id"], summary["total_bytes_processed"], summary["data_added"])
 
     def restore(
@@ -229,8 +229,8 @@ class Restic:
             except CommandError:
                 if new_ids:
                     command = shell.command(t"restic forget {[snapshot_id[:8] for snapshot_id in new_ids]}")
-                    problem = "restic has stored a snapshot that lacks files, and cannot remove it"
-                    raise CommandError(f"{problem}: run `{command}`.") from error
+                    problem = "restic has stored an incomplete backup, and could not delete it"
+                    raise CommandError(f"{problem}. To delete it, run `{command}`.") from error
             raise
 
     def _transfer(

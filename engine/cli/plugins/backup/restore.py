@@ -197,8 +197,8 @@ class Restore:
         skipped.update(place.saved_path for place in plan.supplied)
         skipped.update(shared.saved_path for shared in plan.passed_over)
         for path in places.write(self._restic, self._stored.snapshot_id, destinations, skipped, self._scratch_folder):
-            remedy = "If you need them, use `restic dump`"
-            self.problems.append(f"{path} lacks the files whose paths are too long for a restore. {remedy}.")
+            remedy = "If you need those files, get them with `restic dump`"
+            self.problems.append(f"Some files in {path} were not restored, because their paths are too long. {remedy}.")
         for path, target in sorted(self._layout.links.items()):
             places.create_link(path, target, index.parents)
         os.sync()
@@ -285,7 +285,7 @@ class Restore:
                 "and the same ranges in /etc/subuid and /etc/subgid"
             )
             yield (
-                "The restored files belong to other user and group ids than the containers use on this host. "
+                "The user and group ids of the restored files do not match those that containers use on this host. "
                 f"{remedy}, and restore again."
             )
 
@@ -301,7 +301,7 @@ class Restore:
             is_system = entry.category is Category.SYSTEM
             if path and (not has_entry(path) if is_system else places.is_free(os.path.realpath(path), destinations)):
                 yield (
-                    f"{name} has no files, and is not in the backup. "
+                    f"The volume or folder {name} is not in the backup, and is empty or missing on this host. "
                     "Copy its files back yourself, or use `docker start` to start the containers without them."
                 )
 

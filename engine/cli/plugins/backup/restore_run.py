@@ -250,7 +250,8 @@ class RestoreRun:
         for restore in restores.values():
             failed = ((path, name) for path, name in restore.suppliers().items() if name in self._failures)
             restore.problems += (
-                f"{path} comes from the backup of {name}, which is not restored." for path, name in failed
+                f"{path} was not restored, because it is in the backup of {name}, which could not be restored."
+                for path, name in failed
             )
         ready = (found for restore in restores.values() if not restore.problems for found in restore.index.containers)
         names = [container.name for container in ready if container.saved.get("ShouldRun") and should_start]

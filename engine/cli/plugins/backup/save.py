@@ -209,7 +209,10 @@ class _Backup:
         containers = [objects.describe_container(client, *pair, volumes) for pair in plan.containers.items()]
         waiting = [container.name for container in containers if container.inspected["Path"].startswith(PLACEHOLDER)]
         if waiting and not any(container.inspected["State"]["Running"] for container in containers):
-            raise CommandError(f"The restore of {waiting[0]} is not complete. Repeat it, or deploy the project.")
+            raise CommandError(
+                f"The container {waiting[0]} is not fully restored yet. "
+                "Run `docker backup restore` again, or deploy the project."
+            )
         inspected = [container.inspected for container in containers if container.blueprint]
         attached = (name for found in inspected for name in found["NetworkSettings"]["Networks"])
         mounted = (mount["Name"] for found in inspected for mount in found["Mounts"] if mount["Type"] == "volume")
@@ -236,7 +239,10 @@ class _Backup:
     def _announce(self, plan: BackupPlan) -> Result:
         """Print what is saved, and what is not."""
         lacking = sorted(self._files.images - self._further_images(plan).keys())
-        gaps = [*self._files.unsaved(plan.inventory), *(f"the image {n} (missing, or rolled back)" for n in lacking)]
+        gaps = [
+            *self._files.unsaved(plan.inventory),
+            *(f"the image {n} (it is not on this host, or its version was rolled back)" for n in lacking),
+        ]
         for sentence in describe(plan.inventory):
             say(sentence)
         if gaps:
@@ -267,19 +273,26 @@ class _Backup:
         """Raise CommandError if files may have vanished in bulk. restic passes over those without an error."""
         for path, tree in trees.items():
             if not namespace.has(tree, path):
-                raise CommandError(f"{path} was moved or replaced while it was saved.")
+                raise CommandError(f"{path} was moved or replaced during the backup. Run the backup again.")
         present = {(row["Volume"], row["Name"]) for row in self._client.json("GET", "/snapshots")}
         for source, snapshot in snapshots.items():
             if (source, snapshot["Name"]) not in present:
-                raise CommandError(f"The snapshot {source}@{snapshot['Name']} was removed while it was saved.")
+                raise CommandError(
+                    f"The snapshot {source}@{snapshot['Name']} was removed during the backup. Run the backup again."
+                )
 
 
 def _warnings(plan: BackupPlan, verb: str) -> Iterator[str]:
     yield from (f"the backup {verb} {sentence}." for sentence in plan.undecided)
     if plan.lost:
-        problem = f"the backup {verb} the earlier data of {', '.join(plan.lost)}"
+        problem = (
+            f"the backup {verb} the files that have disappeared from {', '.join(plan.lost)} since an earlier backup"
+        )
         reset = shell.command(t"docker backup reset {plan.inventory.project}")
-        yield f"{problem}. The older backups, which have that data, are kept. If you no longer need it, run `{reset}`."
+        yield (
+            f"{problem}. The older backups, which have those files, are kept. "
+            f"If you no longer need the files, run `{reset}` to clear this warning."
+        )
 
 
 def digest_of(path: str) -> str:

@@ -81,7 +81,8 @@ def test_each_file_is_saved_once_or_named(
     sources = [str(host / source) for source, _, _ in mounts]
     excluded = data.draw(st.lists(st.sampled_from(sources), max_size=2)) if sources and is_backup else []
     inventory = inventory_of(SurveyRequest("shop", purpose, {}, (), str(host / "shop"), excluded), views)
-    not_saved = "".join(line for line in describe(inventory) if line.startswith("Not saved: "))
+    heading = "A rollback will not restore " if purpose is Purpose.UPGRADE else "Not saved: "
+    not_saved = "".join(line for line in describe(inventory) if line.startswith(heading))
     waived = [os.path.realpath(path) for path in (*excluded, *(host / source for source, _, sign in mounts if sign))]
 
     for file in (host / folder / "file" for folder in FOLDERS):

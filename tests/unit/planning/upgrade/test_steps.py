@@ -160,7 +160,7 @@ def test_actions_name_each_container_and_network_once(views: Views) -> None:
     assert list(
         actions(rollback, removals, running, put(views, *running, network(), kept(network(internal=True))))
     ) == [
-        "replace app by the container with the image 1",
+        "replace app with the old container that has the image 1",
         "restore back",
         "start idle",
         "restart db",
@@ -181,7 +181,10 @@ def test_actions_name_each_container_and_network_once(views: Views) -> None:
             member(container_id="id-old"),
             (),
             [kept(container("old", mounts=(mount("/srv"),)))],
-            ["/data of app is mounted from /srv again. The newer data stays in data"],
+            [
+                "app mounts /srv at /data, as it did before the upgrade. "
+                "The data that the new version wrote stays in data"
+            ],
         ),
     ],
 )
