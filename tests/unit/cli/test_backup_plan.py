@@ -10,6 +10,7 @@ from unittest.mock import Mock, patch
 import pytest
 
 from engine.cli.plugins.backup.index import Deployment, Image, Index, SavedVolume
+from engine.cli.plugins.backup.objects import describe_images
 from engine.cli.plugins.backup.paths import exclusions
 from engine.cli.plugins.backup.places import create_link, is_free, write
 from engine.cli.plugins.backup.plan import (
@@ -239,3 +240,17 @@ def test_a_new_home_folder_is_free_until_a_file_is_edited(tmp_path: Path) -> Non
     assert is_free(str(tmp_path), ())
     (tmp_path / ".bashrc").write_text("mine")
     assert not is_free(str(tmp_path), ())
+
+
+@pytest.mark.parametrize("name", ["registry:5000/wiki", "registry:5000/wiki:1.2", "registry:5000/wiki@sha256:1"])
+def test_an_image_of_two_repositories_is_saved_by_its_digest_in_the_one_that_the_project_names(name: str) -> None:
+    repositories = ["registry:5000/dns", "registry:5000/wiki"]
+    client = Mock()
+    client.json.return_value = {
+        "Os": "linux",
+        "Architecture": "amd64",
+        "RepoDigests": [f"{repository}@sha256:1" for repository in repositories],
+        "Identity": {"Pull": [{"Repository": repository} for repository in repositories]},
+    }
+    (image,) = describe_images(client, [], {name: "sha256:2"})
+    assert image.digest == "registry:5000/wiki@sha256:1"

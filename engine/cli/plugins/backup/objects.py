@@ -68,14 +68,27 @@ def describe_images(client: Client, containers: Sequence[Container], further: Ma
             if ids[name] == image_id and not image_id.removeprefix("sha256:").startswith(name.removeprefix("sha256:"))
         ]
         platform = "/".join(filter(None, (inspected["Os"], inspected["Architecture"], inspected.get("Variant"))))
-        images.append(Image(image_id=image_id, names=names, digest=_registry_digest(inspected), platform=platform))
+        images.append(
+            Image(image_id=image_id, names=names, digest=_registry_digest(inspected, names), platform=platform)
+        )
     return images
 
 
-def _registry_digest(image: Mapping[str, Any]) -> str:
-    """Return a digest by which an image was pulled, or "". One that was built or loaded has digests of no registry."""
+def _registry_digest(image: Mapping[str, Any], names: Sequence[str]) -> str:
+    """Return a digest by which an image was pulled, or "". One that was built or loaded has digests of no registry.
+
+    The repository of one of the `names` is preferred, because another project's may need another login, or disappear.
+    """
     pulled = {_familiar(origin["Repository"]) for origin in image.get("Identity", {}).get("Pull", ())}
-    return next((name for name in image["RepoDigests"] if name.partition("@")[0] in pulled), "")
+    digests = [digest for digest in image["RepoDigests"] if digest.partition("@")[0] in pulled]
+    own = {_repository_of(name) for name in names}
+    return min(digests, key=lambda digest: digest.partition("@")[0] not in own, default="")
+
+
+def _repository_of(name: str) -> str:
+    """Return `registry:5000/wiki` for `registry:5000/wiki:1.2`, also with a digest."""
+    folder, slash, last = name.partition("@")[0].rpartition("/")
+    return _familiar(folder + slash + last.partition(":")[0])
 
 
 def _familiar(repository: str) -> str:
