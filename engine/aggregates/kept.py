@@ -108,12 +108,14 @@ class RemovedObject(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=Tru
         key: The id of a container, network or image. For other kinds, the object's name.
         name: The object's name as users write it.
         was_running: The container ran before the command that removed it.
+        is_of_upgrade: An upgrade or a rollback has removed the container, so the data may be of another version.
     """
 
     kind: ObjectKind
     key: str
     name: str
     was_running: bool = False
+    is_of_upgrade: bool = False
     container: ContainerCreated | None = None
     network: NetworkCreateRequested | None = None
     volume: VolumeCreated | None = None

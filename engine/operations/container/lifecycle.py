@@ -391,7 +391,7 @@ class ContainerOperations:
                 volumes=volumes,
                 overrides_protection=prune_check is not None,
             )
-            kept = keeping.container(terms, settled, store.views.networks, store.requester(cause))
+            kept = keeping.container(terms, settled, store.views, store.requester(cause))
             await store.log.execute(*kept, command, cause=cause, check=prune_check)
 
         if not store.newest(container_id).removes_itself:
@@ -403,7 +403,7 @@ class ContainerOperations:
     async def would_keep_files(self, state: ContainerState, cause: Cause) -> bool:
         """Return whether the container's files would be kept for `docker undo` if it were removed now."""
         terms = await self._retention.terms_for(cause, (ObjectKind.CONTAINER, state.container_id))
-        return keeping.keeps_files(keeping.container(terms, state, self._store.views.networks))
+        return keeping.keeps_files(keeping.container(terms, state, self._store.views))
 
     async def wait_for_removal(self, container_id: ContainerID) -> ContainerState:
         """Wait until a removal that has begun is complete. Raises StuckError."""

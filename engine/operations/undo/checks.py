@@ -33,6 +33,7 @@ from engine.planning.undo.removals import removals_of, volume_histories
 from engine.planning.undo.restore import (
     Rehearsal,
     Selection,
+    left_stopped,
 )
 from engine.reactors.container.devices import ContainerDevices
 from engine.reactors.container.files.storage import ContainerStorage
@@ -203,8 +204,7 @@ class HostChecks:
                 if may_start and (rival := await self._newer_writer(created, leaving)):
                     remedy = shell.message(t"`docker start {removed.name}` starts it")
                     notes.append(f"{removed} is not started, because {rival}; {remedy}")
-                    created = replace(created, earlier=replace(earlier, is_superseded=True))
-                    removed = replace(removed, was_running=False, container=created)
+                    removed = left_stopped(removed)
             records.append(replace(record, removed=removed))
         return replace(selection, records=tuple(records), notes=tuple(notes))
 

@@ -33,6 +33,7 @@ from engine.planning.image.removal import RemovalPlans
 from engine.planning.image.requests import PullRequest
 from engine.planning.network.create import taken_subnets
 from engine.planning.undo import limits
+from engine.planning.undo.other_versions import without_other_versions
 from engine.planning.undo.removals import Choice, Removal, removals_of, select
 from engine.planning.undo.restore import (
     Rehearsal,
@@ -144,6 +145,7 @@ class UndoOperations:
         with self._store.claims.holding(records=selection.records):
             leaving = successors_of(selection.records if remover else (), self._store.views)
             self._check_projects_unlocked(selection.records, leaving.containers)
+            selection = without_other_versions(selection, self._store.views)
             selection = await self._with_free_subnets(selection, leaving.networks)
             leaving_ids = {state.container_id for state in leaving.containers}
             selection = await self._host.without_second_writers(selection, leaving_ids)

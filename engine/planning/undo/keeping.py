@@ -13,6 +13,7 @@ from engine.aggregates.decider import Cause
 from engine.aggregates.image.image import ImageAdded
 from engine.aggregates.kept import KeepObject, ObjectKind, RemovedImage, RemovedObject
 from engine.aggregates.network.network import NetworkCreateRequested, NetworkState
+from engine.aggregates.values.container.compose import scope_of
 from engine.aggregates.values.container.signals import SIGKILL
 from engine.aggregates.values.container.track_record import Requester
 from engine.aggregates.values.ids import Digest, KeptID, short
@@ -25,7 +26,7 @@ from engine.planning.actors import SINGLE_COMMAND_PROGRAMS, is_same_command, pro
 from engine.planning.container.status import is_stopped
 from engine.planning.image.removal import Removal
 from engine.projections.images import Images
-from engine.projections.networks import Networks
+from engine.projections.views import Views
 
 ORCHESTRATORS = frozenset({"cri-dockerd", "k3s", "kubelet", "nomad"})
 """Programs that remove things to free space. The kubelet evicts pods if a removal frees nothing."""
@@ -52,7 +53,7 @@ class Terms(msgspec.Struct, frozen=True, kw_only=True):
         return (KeepObject(kept_id=self.kept_id, removed=removed, by=self.by, at=self.at, until=self.until, lost=lost),)
 
 
-def container(terms: Terms | None, state: ContainerState, networks: Networks, by: Requester | None = None) -> Commands:
+def container(terms: Terms | None, state: ContainerState, views: Views, by: Requester | None = None) -> Commands:
     """Return the commands that record a removed container for `docker undo`.
 
     The container is recorded as running if it runs now, or if the same client command stopped it just before, as
@@ -62,6 +63,7 @@ def container(terms: Terms | None, state: ContainerState, networks: Networks, by
     is_orchestrated = any(label in labels for label in ORCHESTRATOR_LABELS)
     if terms is None or (is_orchestrated and program_of(terms.by.actor) not in SINGLE_COMMAND_PROGRAMS):
         return ()
+    networks = views.networks
     attached = (networks.get(attachment.network_id) or networks.named(attachment.name) for attachment in state.networks)
     if is_orchestrated:
         lost = "containers of Kubernetes and Nomad are not kept"
@@ -76,11 +78,14 @@ def container(terms: Terms | None, state: ContainerState, networks: Networks, by
         state = replace(state, track_record=replace(state.track_record, stopped_by=by))
     elif by and (stop := state.track_record.stopped_by):
         was_running = is_same_command(stop, by, terms.at - state.finished_at)
+    scope = scope_of(state.name, labels)
     removed = RemovedObject(
         kind=ObjectKind.CONTAINER,
         key=state.container_id,
         name=state.name,
         was_running=was_running,
+        # No other client may remove a container of a locked project.
+        is_of_upgrade=any(locked.scope == scope for locked in views.upgrades.locked.values()),
         container=None if lost else _creation(state, terms.at, was_running=was_running),
     )
     return terms.keep(removed, lost)

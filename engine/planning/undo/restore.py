@@ -14,10 +14,9 @@ from engine.aggregates.container.shared_namespaces import namespace_owners
 from engine.aggregates.container.state import ContainerState
 from engine.aggregates.decider import Cause, Command, Decider
 from engine.aggregates.image import image as images
-from engine.aggregates.kept import KeptState, ObjectKind, RemovedImage, RestoreKept
+from engine.aggregates.kept import KeptState, ObjectKind, RemovedImage, RemovedObject, RestoreKept
 from engine.aggregates.network.network import CreateNetwork, NetworkSettings, NetworkState, ReportNetworkReady
 from engine.aggregates.system.names import NameKind, ReserveName
-from engine.aggregates.values.container.compose import project_of
 from engine.aggregates.values.ids import ContainerID, Digest, ImageID, NetworkID, VolumeName, short
 from engine.aggregates.values.image.reference import parse
 from engine.aggregates.values.image.target import NO_DOCUMENTS, Documents, Target, image_alone
@@ -107,6 +106,15 @@ def selection_of(chosen: Sequence[KeptState], views: Views, new_name: str = "") 
     notes += _newer_volumes(list(records.values()), views)
     notes += _stopped_namespace_owners(list(records.values()), views)
     return Selection(records=tuple(records.values()), lost=tuple(lost), notes=tuple(notes))
+
+
+def left_stopped(removed: RemovedObject) -> RemovedObject:
+    """Return a removed container that neither its undo nor its restart policy starts, until a client has started it."""
+    created = removed.container
+    if created is None or created.earlier is None:
+        return removed
+    created = replace(created, earlier=replace(created.earlier, is_superseded=True))
+    return replace(removed, was_running=False, container=created)
 
 
 def _other_platforms(records: Sequence[KeptState], views: Views) -> list[tuple[str, KeptState]]:
@@ -248,7 +256,6 @@ def commands_for(records: Sequence[KeptState], views: Views, by: Cause, at: int)
     network_ids = {network_id for network_id, _ in networks}
     for record in sorted(records, key=lambda record: record.removed.container.at if record.removed.container else 0):
         if (created := record.removed.container) is not None:
-            _check_not_replaced(record, created, views)
             check_name_is_free(record, views.containers.named(created.name))
             created = _following_names(created, network_ids)
             commands += transactions.restore(ContainerID(record.removed.key), created)
@@ -262,17 +269,6 @@ def check_name_is_free(record: KeptState, owner: object | None) -> None:
     if owner is not None:
         hint = _how_to_resolve_conflict(record.removed.name)
         raise Rejected(Reason.CONFLICT, f"the name of {record.removed} is in use; {hint}")
-
-
-def _check_not_replaced(record: KeptState, created: ContainerCreated, views: Views) -> None:
-    """Refuse to undo a removal that was part of an upgrade, and point the user to `docker rollback`."""
-    state = views.upgrades.get(project_of(created.config.labels))
-    is_of_upgrade = state is not None and any(record.removed.key in upgrade.container_ids for upgrade in state.kept)
-    if state is not None and is_of_upgrade and views.containers.named(created.name):
-        hint = shell.message(
-            t"`docker rollback {state.project}` takes an upgrade back; {_how_to_resolve_conflict(created.name)}"
-        )
-        raise Rejected(Reason.CONFLICT, f"the name of {record.removed} is in use by its replacement; {hint}")
 
 
 def _check_network(settings: NetworkSettings, others: Sequence[tuple[NetworkID, NetworkSettings]]) -> None:

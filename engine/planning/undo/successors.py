@@ -102,7 +102,7 @@ def removal_of(successors: Successors, views: Views, new_terms: Callable[[], kee
     """
     for state in (*successors.containers, *successors.users):
         terms = new_terms()
-        yield from keeping.container(terms, state, views.networks)
+        yield from keeping.container(terms, state, views)
         yield RemoveContainer(container_id=state.container_id, at=terms.at, force=True, volumes=False)
         yield from transactions.removed(state, terms.at, views.networks.lookup)
     for network in successors.networks:

@@ -350,3 +350,25 @@ def test_an_abort_that_comes_while_the_upgrade_is_being_kept_does_not_report_a_s
         event.set()
 
     tell(story)
+
+
+@pytest.mark.parametrize("file", [GOOD, BAD], ids=["the old version", "the failed version"])
+def test_undo_starts_no_version_that_an_upgrade_or_its_rollback_has_removed(tell: Any, file: Any) -> None:
+    async def story(shop: Shop) -> None:
+        await shop.upgrade(file)
+        before = await shop.ps(), shop.running()
+        for query in ("", "replace=1", "replace=1&name=shop"):
+            answer = await shop.world.ask("POST", f"/undo/restore?{query}", status=409)
+            assert "`docker rollback shop` takes an upgrade back" in answer.json["message"]
+            assert "--replace" not in answer.json["message"]
+        assert (await shop.ps(), shop.running()) == before
+
+        name = shop.state("app").name
+        await shop.world.ask("POST", f"/containers/{name}/stop", status=204)
+        answer = await shop.world.ask("POST", f"/undo/restore?name={name}&as=look", status=200)
+        assert "look is not started" in " ".join(answer.json["Warnings"])
+        await shop.restart_engine(reboot=True)
+        await trio.sleep(OBSERVATION_S)
+        assert not shop.world.state("look").alive
+
+    tell(story)

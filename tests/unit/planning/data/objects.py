@@ -29,8 +29,8 @@ from engine.lib.errors import Reason, Rejected
 from engine.planning.image.names import record_documents
 from engine.planning.image.removal import Removal
 from engine.planning.undo import keeping
+from engine.projections.events.feed import EventsFeed
 from engine.projections.images import Images
-from engine.projections.networks import Networks
 from engine.projections.views import Views
 
 CLI = "uid=0 gid=0 pid=7 user=root exe=/usr/bin/docker"
@@ -128,7 +128,7 @@ def kept(state: Any, kept_id: str = "", *, deleted: bool = True, **fields: Any) 
     """Return the record of a removed object. Its id is by default the object's name."""
     match state:
         case ContainerState():
-            (command,) = keeping.container(TERMS, state, Networks())
+            (command,) = keeping.container(TERMS, state, Views.empty(EventsFeed()))
         case VolumeState():
             (command,) = keeping.volume(TERMS, state)
         case NetworkState():

@@ -98,7 +98,7 @@ def test_a_container_is_kept_unless_something_else_manages_it(
     views: Views, terms: Any, state: ContainerState, lost: str | None
 ) -> None:
     put(views, network(), network("overlay", of_swarm=True))
-    commands = keeping.container(terms, state, views.networks)
+    commands = keeping.container(terms, state, views)
     found = [
         (command.lost, command.removed.key, command.removed.name, command.removed.container is None)
         for command in commands
@@ -144,7 +144,7 @@ def test_a_kept_container_has_its_settings_and_runs(
     runs = distinct("started_at", "exit_code", "oom_killed", "error", "restart_count", "checkpoints") | {"run": 7}
     runs |= {"exits": 1, "finished_at": 50, "track_record": TrackRecord(first_started_at=2, stopped_by=by)}
     state = container(created_at=3, last_addresses="last", needs_copy_up=True, **settings | runs | fields)
-    (command,) = keeping.container(TERMS, state, views.networks, by)
+    (command,) = keeping.container(TERMS, state, views, by)
     earlier = EarlierRuns(**runs | {"addresses": "last"} | changed)
     created = ContainerCreated(at=3, name="app", needs_copy_up=False, earlier=earlier, **settings)
     removed = RemovedObject(

@@ -38,7 +38,6 @@ from tests.unit.planning.data.objects import (
     check,
     check_sentences,
     container,
-    history,
     ids,
     image,
     index_of,
@@ -48,7 +47,6 @@ from tests.unit.planning.data.objects import (
     put,
     service,
     tag,
-    upgrade,
     volume,
 )
 
@@ -182,12 +180,6 @@ def test_the_transaction_brings_all_objects_back(views: Views) -> None:
         ([DATA], [volume()], "the name of volume data is in use; --replace.*docker undo data --as"),
         ([NET], [network()], "the name of network net is in use; --replace"),
         ([APP], [container(container_id="new")], "the name of container app is in use; --replace"),
-        ([APP], [container(container_id="new"), history(upgrade(1, "db"))], "is in use; --replace"),
-        (
-            [kept(container(labels=service("app")))],
-            [container(container_id="new"), history(upgrade(1, "app"))],
-            "by its replacement; `docker rollback shop`.*undo app --as",
-        ),
         ([SHOP], [image(image_id="new")], "the name shop:latest belongs to another image now; .*undo shop:latest --as"),
         ([kept(network("a", "10.0.0.0/24"))], [network("b", "10.0.0.0/16")], "of network a is in use by network b$"),
     ],
