@@ -8,6 +8,7 @@ from msgspec.structs import replace
 
 from engine.aggregates.kept import RemovedObject
 from engine.aggregates.values.container.compose import lone_project, project_of
+from engine.aggregates.values.ids import short
 from engine.lib import shell
 from engine.lib.errors import Reason, Rejected
 from engine.planning.undo.restore import Selection, left_stopped
@@ -43,5 +44,5 @@ def _refusal(removed: RemovedObject) -> str:
         t"{removed} was replaced by an upgrade or a rollback, so its data may now be of another version. "
         t"`docker rollback {project}` takes an upgrade back. To restore an earlier removal, find its id with "
         t"`docker undo --list`. To read this container's files, restore it under another name with "
-        t"`docker undo {removed.name} --as NAME`, which does not start it"
+        t"`docker undo {short(removed.key)} --as NAME`, which does not start it"
     )

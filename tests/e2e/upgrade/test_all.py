@@ -227,9 +227,10 @@ def test_a_container_from_docker_run_is_a_project_of_one(host: SharedHost) -> No
     advice = host.night(code=3).partition("More: ")[2].partition("\n")[0]
     assert seen() == ["2", "100", "100"]
     assert "The upgrade of container:wiki has failed" in host.run("", *advice.split()[1:])
-    refusal = engine.cli("undo", "--replace", check=False).stderr
+    refusal = engine.cli("undo", "--replace", "--type=container", "wiki", check=False).stderr
     assert "`docker rollback container:wiki`" in refusal
-    assert "look is not started" in engine.cli("undo", "wiki", "--as", "look").stderr
+    rescue = refusal.split("`")[-2].replace("NAME", "look").split()[1:]
+    assert "look is not started" in engine.cli(*rescue).stderr
     assert (seen(), engine.json("/containers/look/json")["State"]["Running"]) == (["2", "100", "100"], False)
     engine.cli("rm", "look")
     host.run("", "rollback", "--force", "container:wiki")
