@@ -49,7 +49,7 @@ def add(commands: Commands) -> None:
     verify_parser.add_argument("--signer", metavar="HEX", default="", help="the public key that must have signed them")
     text = "compare with the log of another manager of the same cluster"
     verify_parser.add_argument("--against", metavar="PATH", type=Path, help=text)
-    text = "print the signed seal of the latest commit, to be kept elsewhere"
+    text = "print the signed hash of the log; keep it on another host, to prove later that the log was not changed"
     head_parser = commands.add("head", text, run_without_log=_head, examples="head | ssh elsewhere 'cat >> heads'")
     head_parser.add_argument(
         "--key",

@@ -16,7 +16,7 @@ _shtab_replay_commands() {
     completion:'Print the completion script for a shell.'
     diff:'Objects that were created, removed or changed between two moments.'
     export:'All events as JSON, one per line; or the log as SQL tables.'
-    head:'Print the signed seal of the latest commit, to be kept elsewhere.'
+    head:'Print the signed hash of the log; keep it on another host, to prove later that the log was not changed.'
     log:'What happened, one event per line.'
     report:'An HTML page with all failures and events, and the state at any moment.'
     serve:'The same page, updated as the log grows, with what runs now.'

@@ -61,7 +61,7 @@ def test_a_project_whose_files_are_elsewhere_is_saved_by_its_name(server: Server
 def test_a_comment_is_no_gap_and_a_missing_variable_is_one(server: Server) -> None:
     write(server, "shop/compose.yaml", app=service(environment={"KEY": "${KEY:?}"}))
     server.run("cd shop; printf '\\n# extends:\\n#   file: gpu.yaml\\n' >> compose.yaml; KEY=1 docker compose up -d")
-    assert "only the Compose files refer to" in server.run("docker backup -p shop")
+    assert "which would name them, cannot be read" in server.run("docker backup -p shop")
     assert "not saved" not in server.run("echo KEY=1 > shop/.env; docker backup -p shop")
 
 

@@ -86,7 +86,8 @@ def find_files(
         except CommandError as error:
             reason = str(error).rstrip(".")
             found.unknown.add(
-                f"any files outside {folder} that only the Compose files refer to, such as env files ({reason})"
+                f"env files and other files outside {folder}, if the project has any. "
+                f"The Compose files, which would name them, cannot be read: {reason}"
             )
     return found
 

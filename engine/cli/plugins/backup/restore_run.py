@@ -284,8 +284,11 @@ def _result(restore: Restore, errors: Mapping[str, str], *, should_start: bool) 
     elif not index.containers:
         yield f"{project} is restored."
     elif not restore.has_blueprints:
-        how = "as you did before, under the same name" + (", on a swarm" if ":" in project else "")
-        yield f"The data of {project} is restored. The backup cannot create its containers: deploy it {how}."
+        where = " on a swarm" if ":" in project else ""
+        yield (
+            f"The data of {project} is restored, but the backup does not have the settings of its containers. "
+            f"Deploy {project} again{where}, under the same name, and it will use the restored data."
+        )
     elif not any(container.saved.get("ShouldRun") for container in index.containers):
         yield f"{project} is restored. It is not started, because it was not running when the backup was made."
     else:

@@ -100,7 +100,9 @@ def test_a_stored_removal_can_be_undone_and_a_stored_swarm_runs_a_task(host: Hos
 @pytest.mark.parametrize("release", RELEASES)
 def test_a_stored_backup_of_a_host_is_restored(release: str) -> None:
     with running_host(FOLDER / f"{release}.backup.tar.xz") as host:
-        assert "cannot create its containers" in host.run("docker backup restore --all --start --yes", 1)
+        assert "does not have the settings of its containers" in host.run(
+            "docker backup restore --all --start --yes", 1
+        )
         host.run("docker backup restore --all --yes; cd /srv/wiki && docker compose up -d --pull never --no-build")
         check_wiki(host, "wiki:2", ALL_ROWS)
 
