@@ -161,6 +161,7 @@ class Client:
                 connection.idle_since = time.monotonic()
                 self._idle.append(connection)
             else:
+                connection.close()  # also its unread response
                 connection.hang_up()
 
     def _take_idle(self) -> _Connection | None:
