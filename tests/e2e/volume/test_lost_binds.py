@@ -48,7 +48,8 @@ def test_a_boot_without_a_disk_starts_nothing_on_its_folders_until_it_is_mounted
     assert (running(engine), list(mount_point.iterdir())) == ({"other"}, [])
     assert f"below waits for {mount_point}/a/b" in engine.cli("info").stderr
     assert f"top waits for {mount_point}" in run_ishmaeld("doctor", *engine.arguments).stdout
-    assert f"when it was on the mount {mount_point}" in engine.replay("why", "top").stdout
+    # During each new attempt, the answer is only that the container is being started.
+    engine.wait_for(lambda: f"when it was on the mount {mount_point}" in engine.replay("why", "top").stdout)
 
     with mounted("--bind", disk, mount_point):
         engine.wait_for(lambda: running(engine) == {*sources, "other"} and not waiting(engine), 90)

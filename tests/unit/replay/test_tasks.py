@@ -86,7 +86,7 @@ def test_a_service_that_lacks_tasks_says_why(replay: Replay) -> None:
 
 
 def test_the_page_has_each_task_under_its_node(replay: Replay) -> None:
-    data = re.search(r'type="application/json">(.*?)</script>', replay("report", "-o", "-"))[1]
+    data = re.search(r'id="data" type="application/json">(.*?)</script>', replay("report", "-o", "-"))[1]
     lanes = [lane for lane in json.loads(data)["lanes"] if lane["kind"] == "task" and lane["label"].startswith("big.")]
     assert sorted(lane["group"][:10] for lane in lanes) == ["", "node host1", "node host2", "node host3"]
 
