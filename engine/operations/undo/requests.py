@@ -165,12 +165,7 @@ class UndoOperations:
         if dry_run:
             warnings += [f"{record.removed} would be pulled from its registry" for record in pulls]
         else:
-            warnings += [
-                f"{reference.familiar} could not be pulled completely for {platform}, so a push or a save of its tags "
-                "may have other content than before"
-                for record in pulls
-                for reference, platform in self._lacking_manifests(record, selection.records)
-            ]
+            warnings += self._pull_warnings(pulls, selection.records)
         errors = [] if dry_run else await self._wait_for(selection.records)
         return Outcome(
             removal=removal,
@@ -181,6 +176,14 @@ class UndoOperations:
             registries=_registries(pulls),
             replaced=replaced,
         )
+
+    def _pull_warnings(self, pulls: Sequence[KeptState], records: Sequence[KeptState]) -> list[str]:
+        return [
+            f"{reference.familiar} could not be pulled completely for {platform}, so a push or a save of its tags "
+            "may have other content than before"
+            for record in pulls
+            for reference, platform in self._lacking_manifests(record, records)
+        ]
 
     def _check_projects_unlocked(self, records: Sequence[KeptState], leaving: Sequence[ContainerState]) -> None:
         restored = (created.config for record in records if (created := record.removed.container))
