@@ -103,7 +103,7 @@ def test_a_job_whose_container_was_removed_gets_its_image_back_or_is_named(tmp_p
         app = service(depends_on={"job": {"condition": "service_completed_successfully"}})
         server.deploy("shop", {"app": app, "job": {"image": "job", "command": ["true"]}})
         server.run("cd shop; docker rm shop-job-1; docker backup; docker rmi job")
-        assert "the image job (missing" in server.run("cd shop; docker backup")
+        assert "the image job (it is not on this host" in server.run("cd shop; docker backup")
 
         server.run("cd shop; docker compose down; cd ..; mv shop lost")
         first = json.loads(server.run("restic snapshots --json"))[0]["short_id"]

@@ -370,7 +370,7 @@ def test_the_upgrades_are_listed_and_a_rollback_asks_first(browser: Browser, tmp
         with serving(engine, "--control") as url:
             browser.open(f"{url}#/upgrades/forum", width=PHONE)
             for key in ("Enter", "Escape"):
-                ask("Roll back with data", "replace app by .* replace all data in volume forum_data with its state")
+                ask("Roll back with data", "replace app with .* replace all data in volume forum_data with its state")
                 browser.press(key)
             ask("Roll back", "keep their present data")
             browser.click("#plan [value=no]")
